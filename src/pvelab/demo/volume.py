@@ -53,4 +53,4 @@ def write_file(stage: Stage, server: str) -> str:
     stage.lab.shell(server, f"echo {shlex.quote(manifest)} | kubectl create -f -")
     stage.wait_until(is_written, f'the pod wrote "{CONTENT}" to note.txt')
     (volume,) = json.loads(stage.lab.shell(server, "kubectl get persistentvolumes -o json"))["items"]
-    return f"{volume['spec']['hostPath']['path']}/note.txt"
+    return f"{volume['spec']['local']['path']}/note.txt"

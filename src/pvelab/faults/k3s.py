@@ -15,7 +15,7 @@ from pvelab.k3s.etcd import Member
 from pvelab.k3s.settings import DATA_FOLDER
 from pvelab.kubernetes import kube_nodes
 from pvelab.kubernetes.kube_objects import Document
-from pvelab.kubernetes.kube_pods import new_pod, run_on
+from pvelab.kubernetes.kube_pods import LIVE_OWNER, new_pod, run_on
 
 if TYPE_CHECKING:
     from pvelab.k3s.etcd import Etcd
@@ -47,6 +47,8 @@ def pod_on(site: Site, node: str, kind: str = "plain", pod: str = "web-0") -> No
         raise UnknownChoice(f"there is a pod {pod} already: give pod=another name")
     owner = {"bare": "", "local-path": "StatefulSet"}.get(kind, "ReplicaSet")
     document = new_pod(pod, "default", owner, f"{pod}-owner" if owner else "")
+    for reference in document["metadata"].get("ownerReferences", []):
+        reference["uid"] = LIVE_OWNER
     run_on(document, found, site.clock.now())
     if kind == "scratch":
         document["spec"]["volumes"] = [{"name": "scratch", "emptyDir": {}}]
@@ -73,7 +75,7 @@ def _budget(name: str, labels: dict[str, str]) -> Document:
 
 
 def _local_volume(node: str, claim: str) -> Document:
-    """Build the volume that local-path-provisioner creates for a claim, in a directory on the named node."""
+    """Build a volume on the named node as older releases of k3s did, whose directory appears when it is mounted."""
     here = {"key": "kubernetes.io/hostname", "operator": "In", "values": [node]}
     return {
         "apiVersion": "v1",

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from pvelab.kubernetes import kube_apps, kube_nodes, kube_pods, kube_watch
+from pvelab.kubernetes import kube_apps, kube_local_path, kube_nodes, kube_pods, kube_watch
 from pvelab.kubernetes.kube_objects import DEFINITIONS, KINDS, Document, Kind, KubeError, value_at
 from pvelab.kubernetes.kube_table import table_document
 
@@ -83,6 +83,8 @@ def delete(cluster: Cluster, kind: Kind, name: str, namespace: str = "") -> None
     if kind.plural == "pods":
         kube_pods.terminate(cluster, cluster.store.get("pods", name, namespace))
     else:
+        if kind.plural == "persistentvolumeclaims":
+            kube_local_path.reclaim(cluster, cluster.store.get(kind.key, name, namespace))
         cluster.store.delete(kind.key, name, namespace)
     for lost in KINDS.values() if kind.plural == DEFINITIONS else ():
         if lost.qualified == name:

@@ -8,9 +8,10 @@ from __future__ import annotations
 import json
 import secrets
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from pvelab.kubernetes import kube_nodes, kube_pods, kube_protobuf, kube_scheduler
+from pvelab.kubernetes import kube_local_path, kube_nodes, kube_pods, kube_protobuf, kube_scheduler
 from pvelab.kubernetes.kube_objects import Document, Kind, KubeError, value_at
 
 if TYPE_CHECKING:
@@ -108,7 +109,10 @@ def _run_pods(cluster: Cluster, deployment: Document) -> Document:
         pod["metadata"]["labels"] = value_at(template, "metadata.labels") or {}
         pod["spec"] = dict(template["spec"])
         if not pod["spec"].get("nodeName") and (node := kube_scheduler.choose_node(cluster.store, pod)):
-            kube_pods.run_on(pod, node, cluster.timer.now())
+            with suppress(KeyError, KubeError, OSError):  # a claim is missing, or the node cannot make its directory
+                kube_local_path.provision(cluster, pod, node["metadata"]["name"])
+            if not kube_scheduler.volumes_of(cluster.store, pod):  # otherwise it waits until a kubelet has mounted them
+                kube_pods.run_on(pod, node, cluster.timer.now())
         cluster.store.create("pods", pod)
     status: Document = kube_pods.counted(cluster, "deployments", [{"metadata": metadata}])[0]["status"]
     available = {"availableReplicas": status["readyReplicas"]} if "readyReplicas" in status else {}

@@ -56,7 +56,7 @@ def _try_once(cluster: Cluster, pod: Document) -> bool:
     status = pod["status"]
     if not trouble:
         try:
-            kube_local_path.provision(cluster.store, pod, node["metadata"]["name"])
+            kube_local_path.provision(cluster, pod, node["metadata"]["name"])
             state = {"terminated": {"exitCode": 0, "reason": "Completed", "message": _run(cluster, pod)}}
             status["phase"] = "Succeeded"
         except (Failed, KubeError, OSError) as error:

@@ -1,7 +1,8 @@
 """The life cycle of pods: k3s' own pods, evictions, disruption budgets, and the replacements that controllers create.
 
 Tests often create a pod whose controller exists only in its ownerReferences. Such a pod is replaced when it is evicted
-or its node is lost. Deleting it stands for deleting its workload, so it is not replaced then.
+or its node is lost. Deleting it stands for deleting its workload, so it is not replaced then, unless that
+reference has the UID LIVE_OWNER.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ DEPLOYED = ("coredns", "local-path-provisioner", "metrics-server", "traefik")
 """The Deployments. Each has one pod unless it is scaled."""
 EVERYWHERE = "svclb-traefik"
 """A DaemonSet with a pod on each node whose taints it tolerates."""
+LIVE_OWNER = "uid-of-a-live-controller"
 _SERVICELB_TOLERATIONS = [
     {"key": "node-role.kubernetes.io/control-plane", "operator": "Exists", "effect": "NoSchedule"},
     {"key": "CriticalAddonsOnly", "operator": "Exists"},
@@ -406,7 +408,7 @@ class PodController:
     def _has_volumes(self, pod: Document, node: Document) -> bool:
         """Check the volumes, which every start of a kubelet mounts. A pod that a test created as running passes."""
         metadata, running = pod["metadata"], self._cluster.kubelets.get(node["metadata"]["name"])
-        paths = self._host_paths(pod)
+        paths = self._host_paths(pod) + self._local_paths(pod)
         if not paths or running is None:
             return not paths
         kubelet, is_there = self._mounted.get(metadata["uid"], (None, False))
@@ -414,7 +416,8 @@ class PodController:
 
     def _mount(self, pod: Document, node: Document, kubelet: Kubelet) -> bool:
         metadata, now = pod["metadata"], self._cluster.timer.now()
-        is_there = all(map(kubelet.mount, self._host_paths(pod)))
+        missing = [path for path in self._local_paths(pod) if kubelet.files and not kubelet.files.is_folder(path)]
+        is_there = not missing and all(map(kubelet.mount, self._host_paths(pod)))
         self._mounted[metadata["uid"]] = kubelet, is_there
 
         def again() -> None:
@@ -427,6 +430,9 @@ class PodController:
             name, namespace = metadata["name"], metadata["namespace"]
             self._store.change("pods", name, lambda held: run_on(held, node, now, _CREATING), namespace)
             self._cluster.timer.after(MOUNT_AGAIN_S, again)
+        if missing:
+            why = f'MountVolume.NewMounter initialization failed for volume : path "{missing[0]}" does not exist'
+            self._report(_failure_event(pod, _CREATING, now) | {"reason": "FailedMount", "message": why})
         return is_there
 
     def _host_paths(self, pod: Document) -> list[str]:
@@ -436,6 +442,15 @@ class PodController:
         claimed = [value_at(one, "spec.hostPath.path") for one in kube_scheduler.volumes_of(self._store, pod)]
         return [*own, *filter(None, claimed)]
 
+    def _local_paths(self, pod: Document) -> list[str]:
+        """List the directories of a pod's volumes of the kind `local`, which a kubelet never creates."""
+        paths = (value_at(one, "spec.local.path") for one in kube_scheduler.volumes_of(self._store, pod))
+        return list(filter(None, paths))
+
+    def _report(self, event: Document) -> None:
+        if not self._store.find("events", event["metadata"]["name"], event["metadata"]["namespace"]):
+            self._store.create("events", event)
+
     def _try_again(self, pod: Document, node: Document) -> None:
         """Let the node's kubelet, if it runs, start a pod or report why it cannot."""
         if node["metadata"]["name"] not in self._cluster.kubelets:
@@ -444,9 +459,7 @@ class PodController:
         now, trouble = self._cluster.timer.now(), self._trouble(node)
         self._store.change("pods", name, lambda held: run_on(held, node, now, trouble), namespace)
         if trouble:
-            event = _failure_event(pod, trouble, now)
-            if not self._store.find("events", event["metadata"]["name"], namespace):
-                self._store.create("events", event)
+            self._report(_failure_event(pod, trouble, now))
 
     def _trouble(self, node: Document) -> tuple[str, str] | None:
         running = self._cluster.kubelets.get(node["metadata"]["name"])
@@ -484,9 +497,11 @@ def _failure_event(pod: Document, trouble: tuple[str, str], now: float) -> Docum
 
 
 def _is_due_for_replacement(pod: Document, *, is_gone: bool) -> bool:
-    """Check whether an evicted pod is replaced now. A StatefulSet reuses the name, so it waits until it is free."""
+    """Check whether a leaving pod is replaced now. A StatefulSet reuses the name, so it waits until it is free."""
     conditions = value_at(pod, "status.conditions") or []
-    if is_finished(pod) or not any(one["type"] == _EVICTED for one in conditions):
+    is_evicted = any(one["type"] == _EVICTED for one in conditions)
+    has_live_owner = any(one.get("uid") == LIVE_OWNER for one in pod["metadata"].get("ownerReferences", []))
+    if is_finished(pod) or not (is_evicted or (has_live_owner and _is_terminating(pod))):
         return False
     if owner_kind(pod) == "StatefulSet":
         return is_gone
