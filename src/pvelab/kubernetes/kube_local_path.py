@@ -51,7 +51,7 @@ def reclaim(cluster: Cluster, claim: Document) -> None:
 
 def _is_disposable(volume: Document) -> bool:
     is_own = _MARK.items() <= volume["metadata"].get("annotations", {}).items()
-    return is_own and volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
+    return is_own and bool(volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete")
 
 
 def _is_used(store: ObjectStore, volume_name: str) -> bool:
