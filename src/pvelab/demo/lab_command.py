@@ -6,6 +6,7 @@ import argparse
 import re
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -23,6 +24,9 @@ ACTIONS = {
 }
 DEFAULT_INTERVAL_MINUTES = 2
 MAX_MINUTES = 24 * 60
+NIGHT_HOUR = 1
+NIGHT_RUNS = 6
+"""Enough scheduled runs to back up three VMs, one after the other."""
 INTERRUPTED = 130
 NOTHING_NEW = "the schedule keeps checking, and has nothing new to report."
 WAITING = "the schedule waits, in case the fault passes or you are fixing it."
@@ -31,9 +35,13 @@ WAITING = "the schedule waits, in case the fault passes or you are fixing it."
 def main(folder: Path, argv: Sequence[str]) -> int:
     """Run `lab ARGV` for the emulator in this directory, and return the exit code."""
     arguments = _parse(argv)
-    if arguments.action == "wait":
+    if arguments.action in ("wait", "night"):
         crontab = subprocess.run(["crontab", "-l"], capture_output=True, text=True, check=False)
-        wait(folder, arguments.minutes, read_interval_minutes(crontab.stdout))
+        interval_minutes = read_interval_minutes(crontab.stdout)
+        if arguments.action == "night":
+            pass_night(folder, interval_minutes)
+        else:
+            wait(folder, arguments.minutes, interval_minutes)
         return 0
     try:
         show(request(folder, arguments.action, arguments.name))
@@ -54,6 +62,7 @@ def _parse(argv: Sequence[str]) -> argparse.Namespace:
         actions.add_parser(action, help=summary).add_argument("name", metavar=target)
     waiting = actions.add_parser("wait", help="let a number of minutes pass, with their scheduled runs")
     waiting.add_argument("minutes", type=_parse_minutes, metavar="MINUTES")
+    actions.add_parser("night", help="skip to the next night, in which the schedule backs up the volumes")
     return parser.parse_args(argv or ["--help"])
 
 
@@ -91,6 +100,17 @@ def wait(folder: Path, minutes: int, interval_minutes: int | None) -> None:
 
     clock.sleep(end - clock.now())
     show(f"Minute {(clock.now() - began) / 60:.0f}: the wait is over.", DIM)
+
+
+def pass_night(folder: Path, interval_minutes: int | None) -> None:
+    """Skip to the hour at which the nightly backups begin, and let the schedule run a few times."""
+    clock = FastClock(folder)
+    local_s = clock.now() + time.localtime(clock.now()).tm_gmtoff
+    clock.advance((NIGHT_HOUR * 3600 - local_s) % (24 * 3600))
+    show("It is one o'clock at night, when the schedule backs up each VM that has volumes.")
+    wait(folder, NIGHT_RUNS * (interval_minutes or DEFAULT_INTERVAL_MINUTES), interval_minutes)
+    if interval_minutes:
+        show("To list the backups, run: homelab restore-volume")
 
 
 def run_on_schedule(interval_minutes: int, heading: str) -> str:

@@ -19,7 +19,7 @@ from dotenv import set_key
 from pvelab.demo.accidents import Accidents
 from pvelab.demo.fast_clock import TICK_S, FastClock
 from pvelab.demo.stage import BOLD, COMMAND_TIMEOUT_S, CheckFailed, Stage, base_variables, show
-from pvelab.demo.volume import write_file
+from pvelab.demo.volume import format_app, write_file
 from pvelab.workstation.account import add_program
 from pvelab.workstation.invocation import TYPED_AS
 
@@ -37,6 +37,9 @@ Self-repair is on. Break something, and let minutes pass in seconds:
   Kill a host    lab kill pve3; lab wait 20
   Revive it      lab revive pve3; lab wait 4; homelab status
   Read the file  homelab ssh pve3 sudo cat $FILE
+  Lose the file  lab night; homelab ssh pve3 sudo rm $FILE
+  Bring it back  homelab restore-volume default/notes
+  Add an app     homelab ssh pve1 sudo kubectl create -f - < photos.yaml
   Look around    homelab status; kubectl get nodes
   Plan a resize  echo VM_MEMORY_3=5G >> .env; homelab plan
 
@@ -79,7 +82,7 @@ def visit(stage: Stage, clock: FastClock, notify_url: str) -> int:
     _configure_clients(stage)
     _add_programs(stage)
     variables = _shell_variables(stage) | {"FILE": write_file(stage, "k3s-vm-pve3")}
-    stage.lab.shell("pve1", "pvesh create /cluster/backup --all 1 --storage local --schedule 01:00")
+    (stage.home / "photos.yaml").write_text(format_app("photos", "k3s-vm-pve2"))
     subprocess.run(["crontab", "-"], env=variables, input=f"{stage.cron_line}\n", text=True, check=True)
 
     _run_silently(["homelab", "--yes"], stage.home, variables, tick)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 import sys
+import time
 import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -13,7 +14,7 @@ from pathlib import Path
 from dotenv import dotenv_values
 
 from pvelab.demo.stage import Stage, show
-from pvelab.demo.volume import CONTENT, write_file
+from pvelab.demo.volume import CONTENT, NAME, write_file
 
 AGENT_NODE = "pve3"
 SERVER_NODES = ("pve1", "pve2")
@@ -250,6 +251,40 @@ def _dead_host(stage: Stage) -> None:
     stage.homelab()
     stage.check(list(stage.cluster()["members"].values()) == ["voter"] * 3, "etcd has three voting members again")
     _are_ready(stage, ["pve1", "pve2", "pve3"])
+
+
+@scenario("lost-files", seed="self-founded")
+def _lost_files(stage: Stage) -> None:
+    """Delete an app's files by mistake, and bring them back from the nightly backup."""
+    stage.narrate(f"The app {NAME} keeps a file in its volume on k3s-vm-pve3.")
+    path = write_file(stage, "k3s-vm-pve3", is_served=True)
+    stage.wait_until(lambda: bool(_running_apps(stage)), "the app is running")
+    _schedule_backs_up(stage)
+
+    stage.narrate("Then the file is deleted by mistake.")
+    stage.lab.shell("k3s-vm-pve3", f"rm {path}")
+    pods, vms = _running_apps(stage), stage.vms()
+    stage.narrate("Without a claim, restore-volume lists what it can bring back:")
+    stage.homelab("restore-volume", says=[f"default/{NAME}"])
+    stage.narrate("With a claim, it shows what it has found, and asks. --yes skips the question.")
+    stage.homelab("restore-volume", f"default/{NAME}", "--yes")
+    stage.check(stage.lab.shell("k3s-vm-pve3", f"cat {path}").strip() == CONTENT, "the file is back")
+    stage.check(_running_apps(stage) not in ([], pods), "the app runs in a new pod")
+    stage.check(stage.vms() == vms, "no VM was restarted")
+
+
+def _schedule_backs_up(stage: Stage) -> None:
+    def has_archive() -> bool:
+        return any("-homelab-" in stage.lab.shell(host, "pvesm list local") for host in SERVER_NODES)
+
+    stage.narrate("With `homelab schedule`, each VM that has volumes is backed up at night. It is two o'clock now.")
+    stage.variables["TZ"] = f"LAB{time.gmtime().tm_hour - 2}"  # the hours west of Greenwich
+    stage.homelab("--cron", "--every", "2")
+    stage.wait_until(has_archive, "another host has a backup of k3s-vm-pve3")
+
+
+def _running_apps(stage: Stage) -> list[str]:
+    return stage.lab.shell("k3s-vm-pve3", "kubectl get pods --field-selector=status.phase=Running -o name").split()
 
 
 @scenario("tls")

@@ -16,7 +16,8 @@ from homelab.main import main
 SOURCE = Path(__file__).parents[3] / "src"
 OFFERED = (
     "begin one-host virtual-ip metallb-cilium fresh healthy stuck paused unknown new-node resize host-maintenance "
-    "dead-host tls join-fails no-join doctor bridge-missing node-down node-join-fails power-cut delete old-env bad-env"
+    "dead-host lost-files tls join-fails no-join doctor bridge-missing node-down node-join-fails power-cut delete "
+    "old-env bad-env"
 )
 
 
@@ -128,6 +129,7 @@ def test_shell_repairs_a_crash_needs_no_kubectl_obeys_its_own_env_file_and_has_n
         homelab ssh pve3 sudo cat $FILE </dev/null
         ssh -n pve3 qm status 102
         kubectl get nodes </dev/null
+        homelab ssh pve1 sudo kubectl create -f - < photos.yaml
         echo VM_MEMORY_3=5G >> .env; homelab plan
         homelab schedule; crontab -l
         exit 7
@@ -140,6 +142,7 @@ def test_shell_repairs_a_crash_needs_no_kubectl_obeys_its_own_env_file_and_has_n
     assert not re.search("the.person'?s.own|^NODE_1=", out, re.MULTILINE)
     for expected in ("status: running", "k3s-vm-pve3 +Ready", "4 GiB -> 5 GiB", "--cron --every 2", "left the lab"):
         assert re.search(expected, out), out
+    assert "persistentvolumeclaim/photos created" in out
     crash_and_repair = r"refused with 1\n.*status: stopped\n.*Ready again.*\nirreplaceable\nstatus: running"
     assert re.search(crash_and_repair, out, re.DOTALL), out
     assert re.search(r"Your phone shows:\n  .*k3s-vm-pve3 went down and was started", out), out

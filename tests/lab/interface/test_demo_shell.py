@@ -1,6 +1,7 @@
 """The clock of the demo's shell, and its `lab` command."""
 
 import sys
+import time
 from types import SimpleNamespace
 
 import pytest
@@ -83,6 +84,21 @@ def test_wait_follows_the_crontab(tmp_path, monkeypatch, crontab, run_s, starts_
     lab_command.wait(tmp_path, 7, lab_command.read_interval_minutes(crontab))
 
     assert (started, clock.now()) == (starts_s, end_s)
+
+
+@pytest.mark.parametrize(("crontab", "runs"), [("*/2 * * * * homelab --cron", lab_command.NIGHT_RUNS), ("", 0)])
+@pytest.mark.usefixtures("pauses")
+def test_night_runs_the_schedule_after_one_oclock_local_time(tmp_path, monkeypatch, capsys, crontab, runs):
+    clock = FastClock(tmp_path)
+    clock.advance(15 * 3600)
+    hours = []
+    monkeypatch.setattr(lab_command.subprocess, "run", lambda *_, **__: SimpleNamespace(stdout=crontab))
+    monkeypatch.setattr(lab_command, "run_on_schedule", lambda *_: hours.append(time.localtime(clock.now()).tm_hour))
+
+    assert lab_command.main(tmp_path, ["night"]) == 0
+
+    assert hours == [1] * runs
+    assert ("homelab restore-volume" in capsys.readouterr().out) == bool(runs)
 
 
 @pytest.mark.usefixtures("pauses")
