@@ -12,6 +12,7 @@ MIN_FREE_PERCENT = 25
 MAX_POOL_PERCENT = 20
 """The part of a pool with guests' disks that homelab's archives may take. A full pool stops those guests."""
 FULL_POOL_PERCENT = 90
+GROWTH_PERCENT = 25
 
 
 class Survival(IntEnum):
@@ -81,6 +82,17 @@ def describe_survival(survival: Survival) -> str:
         Survival.DRIVE: "the backups survive a dead drive, but not a dead host",
         Survival.HOST: "the backups survive a dead drive or a dead host",
     }[survival]
+
+
+def list_sizes(estimate_bytes: int, archives: Sequence[VolumeRow]) -> list[int]:
+    """Return the sizes to find room for, in turn. `archives` are those of the VM, newest first.
+
+    The estimate misses deleted files that the guest has not trimmed. If the last archive was larger, the next may be
+    too, and would fail at its limit every night. But the VM's data may also have shrunk.
+    """
+    if archives and archives[0].size_bytes > estimate_bytes:
+        return [archives[0].size_bytes * (100 + GROWTH_PERCENT) // 100, estimate_bytes]
+    return [estimate_bytes]
 
 
 def choose_place(

@@ -19,7 +19,7 @@ from homelab.planning.specification.vm_spec import NO_FREEZE
 from homelab.runtime.invocation import command
 from homelab.state.records import volume_backups as records
 from homelab.volume_backups.app_data import find_main_drive
-from homelab.volume_backups.places import Choice, Place, choose_place, describe_storages, describe_survival
+from homelab.volume_backups.places import Choice, Place, choose_place, describe_storages, describe_survival, list_sizes
 from homelab.volume_backups.reader import ArchiveReader, DataReader
 
 KEY = "VOLUME_BACKUPS"
@@ -76,7 +76,9 @@ def plan_backup(data: DataReader, node: NodeFacts, places: Sequence[Place]) -> B
     needed_bytes = data.estimate_bytes(vm)
     candidates = [(place, data.judge_survival(vm, place.storage)) for place in places]
     failing = records.list_failing_places(data.context.journal, node.config.vm_name)
-    choice = choose_place(candidates, data.archives.list_own(vm), needed_bytes, failing)
+    archives = data.archives.list_own(vm)
+    choices = (choose_place(candidates, archives, size, failing) for size in list_sizes(needed_bytes, archives))
+    choice = next(filter(None, choices), None)
     if choice is None:
         what = f"no storage for backups has room for the {format_bytes(needed_bytes)} of {vm.config.name}"
         raise NoBackup(what, "", NO_ROOM_CURE)

@@ -239,6 +239,26 @@ def test_archive_goes_to_the_safest_place_with_room(tmp_path, hosts, added, plac
     assert place_of(BackupHome(tmp_path, *added, hosts=hosts).take_turn()) == place
 
 
+@pytest.mark.parametrize(
+    ("last_gib", "deleted_days"),
+    [
+        pytest.param(10, [], id="the estimate was right"),
+        pytest.param(14, [97], id="it misses untrimmed blocks"),
+        pytest.param(40, [], id="the data has shrunk, and deleting would not help"),
+    ],
+)
+def test_backup_gets_room_for_more_than_the_last_archive_if_that_was_larger_than_estimated(
+    tmp_path, last_gib, deleted_days
+):
+    home = BackupHome(tmp_path)
+    home.storages["pve1"] = [LOCAL._replace(free_bytes=37 * GIB), LOCAL_LVM]  # 12 GiB may be used
+    for day, gib in ((97, 10), (98, 10), (99, last_gib)):
+        home.save(day, gib=gib)
+
+    assert home.take_turn()
+    assert home.deleted_days == deleted_days
+
+
 def test_next_place_gets_its_turn_after_two_failures_and_the_best_again_after_a_success(tmp_path):
     home = BackupHome(tmp_path, NAS)
     folders = []
