@@ -24,6 +24,7 @@ from bench import (
     speed,
     together,
     unattended,
+    volume,
     week,
     years,
 )
@@ -42,6 +43,7 @@ BY_OPTION = {
     "--disasters": disasters,
     "--layouts": layouts,
     "--runbook": runbook,
+    "--volume": volume,
 }
 """The benchmarks that the first argument selects. `speed` takes no argument, and all others belong to `recovery`."""
 

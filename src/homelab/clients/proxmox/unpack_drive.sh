@@ -4,6 +4,7 @@
 # Arguments: IMAGE SIZE_BYTES STORAGE RESERVE_KIB DRIVE BACKUP [REPOSITORY NAMESPACE FINGERPRINT]
 # The last three are for Proxmox Backup Server. The exit code is 28 if STORAGE may have no more than RESERVE_KIB free.
 set -eu -o pipefail
+trap 'exit 143' HUP INT TERM # to systemd, a death by these signals is a success
 umask 077
 image=$1 size_bytes=$2 storage=$3 reserve_kib=$4 drive=drive-$5 backup=$6
 repository=${7-} namespace=${8-} fingerprint=${9-}

@@ -1,0 +1,175 @@
+"""A volume comes back from a real ext4 image, through the real mount, tar and mv. This machine is the host and the VM.
+
+The image is copied while it is mounted, like a backup without a freeze.
+"""
+
+import hashlib
+import os
+import sqlite3
+import stat
+import struct
+import subprocess
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from homelab.errors import Failed
+from homelab.operations.volume_restore import transfer
+from homelab.operations.volume_restore.host import Host
+from homelab.operations.volume_restore.image import Image, SavedDirectory, select_directory
+from homelab.operations.volume_restore.swap import LiveDirectory, list_set_aside
+from homelab.operations.volume_restore.volumes import Volume
+from support.unpacking_host import ThisMachine
+
+pytestmark = pytest.mark.real_guests
+
+MIB = 1 << 20
+DRIVE_BYTES = 96 * MIB
+STORAGE = "/var/lib/rancher/k3s/storage"
+SAVED = f"{STORAGE}/pvc-1_media_photos"
+ODD_NAMES = (b"-rf", b"new\nline", b'it\'s $(id) "*"', b"caf\xe9", b"x" * 255)
+ACL = struct.pack("<I", 2) + b"".join(
+    struct.pack("<HHi", *entry) for entry in ((1, 6, -1), (2, 4, 1234), (4, 4, -1), (16, 4, -1), (32, 0, -1))
+)
+NET_BIND_SERVICE = struct.pack("<5I", 0x02000001, 1 << 10, 0, 0, 0)
+
+
+def sh(*words):
+    return subprocess.run(list(map(str, words)), check=True, capture_output=True, text=True).stdout
+
+
+def fill(volume):
+    """Create one of everything. The last files and the database's commits reach only the journal."""
+    (volume / "albums").mkdir(parents=True)
+    (volume / "film").write_bytes(os.urandom(2 * MIB))
+    (volume / "hard link").hardlink_to(volume / "film")
+    (volume / "link").symlink_to("/etc/hostname")
+    os.mkfifo(volume / "fifo")
+    with (volume / "sparse").open("wb") as file:
+        file.seek(32 * MIB)
+        file.write(b"end")
+    for name in ODD_NAMES:
+        (volume / os.fsdecode(name)).write_bytes(name)
+    for path in (volume, volume / "link", volume / "film"):
+        os.lchown(path, 999, 998)
+    volume.chmod(0o2750)
+    (volume / "film").chmod(0o4755)
+    os.setxattr(volume / "film", "security.capability", NET_BIND_SERVICE)
+    os.setxattr(volume / "-rf", "system.posix_acl_access", ACL)
+    os.setxattr(volume / "albums", "system.posix_acl_default", ACL)
+    os.setxattr(volume / "albums", "user.note", b"\0\xff")
+    sh("sync", "-f", volume)
+
+    with closing(sqlite3.connect(volume / "app.db", isolation_level=None)) as database:
+        database.execute("create table photos (number)")
+        for number in range(20):
+            database.execute("insert into photos values (?)", [number])
+    for number in range(20):
+        with (volume / f"albums/{number}.jpg").open("wb", buffering=0) as file:
+            file.write(b"recent")
+            os.fsync(file.fileno())
+
+
+def describe(folder):
+    """Return all that a restore has to keep of each entry."""
+    entries = {}
+    for path in (folder, *folder.rglob("*")):
+        info = path.lstat()
+        attributes = {name: os.getxattr(path, name) for name in os.listxattr(path, follow_symlinks=False)}
+        content = path.readlink() if path.is_symlink() else None
+        if stat.S_ISREG(info.st_mode):
+            is_sparse = info.st_blocks * 512 < info.st_size // 2
+            content = (is_sparse, hashlib.sha256(path.read_bytes()).digest())
+        facts = (info.st_mode, info.st_uid, info.st_gid, info.st_nlink, info.st_mtime_ns, attributes, content)
+        entries[str(path.relative_to(folder))] = facts
+    return entries
+
+
+def back_up(folder, offset_bytes):
+    """Write a.vma.zst, and return the description of its volume."""
+    live, mounted = folder / "live.raw", folder / "mounted"
+    mounted.mkdir()
+    with live.open("wb") as file:
+        file.truncate(DRIVE_BYTES)
+        if offset_bytes:  # an MBR with one partition
+            file.seek(446)
+            file.write(struct.pack("<4xB3xII", 0x83, offset_bytes // 512, (DRIVE_BYTES - offset_bytes) // 512))
+            file.seek(510)
+            file.write(b"\x55\xaa")
+    sh(
+        "mkfs.ext4",
+        "-qF",
+        "-I",
+        "256",
+        "-E",
+        f"offset={offset_bytes}",
+        live,
+        f"{(DRIVE_BYTES - offset_bytes) // 1024}k",
+    )
+    sh("mount", "-o", f"offset={offset_bytes},commit=600", live, mounted)
+    try:
+        (mounted / "elsewhere").symlink_to("/etc")
+        fill(Path(f"{mounted}{SAVED}"))
+        sh("zstd", "-q", live, "-o", folder / "a.vma.zst")
+        return describe(Path(f"{mounted}{SAVED}"))
+    finally:
+        sh("umount", mounted)
+
+
+@pytest.fixture
+def machine(tmp_path):
+    return ThisMachine(tmp_path)
+
+
+def open_backup(machine, folder):
+    image = folder / "scratch $x.raw"
+    assert machine.unpack(image, DRIVE_BYTES, "local:backup/a.vma.zst").exit_code == 0
+    (file_system,) = Image(Host("pve1", machine), str(image)).list_file_systems()
+    assert "needs_recovery" in sh("dumpe2fs", "-h", f"{image}?offset={file_system.extent.offset_bytes}")
+    return file_system
+
+
+@pytest.mark.parametrize("offset_bytes", [0, MIB], ids=["a data disk", "a partition"])
+def test_volume_comes_back_identical_while_its_app_keeps_writing(machine, tmp_path, offset_bytes):
+    saved = back_up(tmp_path, offset_bytes)
+    file_system = open_backup(machine, tmp_path)
+    path = tmp_path / "storage/pvc-2_media_photos"
+    path.mkdir(parents=True)
+    live = LiveDirectory(Volume("media/photos", "vm", str(path)), machine)
+    pod_mount = tmp_path / "mounted"
+    sh("mount", "--bind", path, pod_mount)
+
+    try:
+        with closing(sqlite3.connect(pod_mount / "app.db", isolation_level=None)) as app:
+            app.execute("create table today (event)")
+            found = select_directory(file_system.list_directories(STORAGE), str(path), "media/photos")
+            source = SavedDirectory(file_system, found)
+            live.require_room(source.measure_bytes())
+            transfer.copy(source, live.receive, lambda _: None)
+            aside = live.swap(0)
+            app.execute("insert into today values ('after the swap')")
+    finally:
+        sh("umount", pod_mount)
+
+    assert describe(path) == saved
+    assert list_set_aside(machine, live.parent) == [aside]
+    with closing(sqlite3.connect(path / "app.db")) as old, closing(sqlite3.connect(f"{aside}/app.db")) as new:
+        assert old.execute("select count(*) from photos").fetchall() == [(20,)]
+        assert new.execute("select event from today").fetchall() == [("after the swap",)]
+
+
+def test_link_does_not_lead_out_of_the_backup_and_a_copy_is_private(machine, tmp_path):
+    back_up(tmp_path, 0)
+    file_system = open_backup(machine, tmp_path)
+    leaked, copy = tmp_path / "leaked", tmp_path / "copy"
+
+    with pytest.raises(Failed, match="Too many levels of symbolic links"):
+        transfer.copy(SavedDirectory(file_system, "/elsewhere"), partial(transfer.unpack_here, leaked), print)
+    transfer.copy(SavedDirectory(file_system, SAVED), partial(transfer.unpack_here, copy), print)
+
+    assert file_system.list_directories("/elsewhere/ssl") == file_system.list_directories("/nowhere") == []
+    assert list(leaked.iterdir()) == []
+    assert [stat.S_IMODE(path.stat().st_mode) for path in (copy, copy / "film")] == [0o700, 0o700]
+    assert ((copy / "link").readlink(), (copy / "albums/19.jpg").read_text()) == (Path("/etc/hostname"), "recent")
