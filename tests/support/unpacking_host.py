@@ -62,7 +62,9 @@ class ThisMachine:
 
     def run(self, command, *, stdin=None, timeout_s=300):
         source = {"input": stdin or b""} if isinstance(stdin, bytes | None) else {"stdin": stdin}
-        done = subprocess.run(command, capture_output=True, env=self.variables, timeout=timeout_s, check=False, **source)
+        done = subprocess.run(
+            command, capture_output=True, env=self.variables, timeout=timeout_s, check=False, **source
+        )
         texts = (done.stdout.decode(errors="replace"), done.stderr.decode(errors="replace"))
         return CommandResult(done.returncode, *texts, done.stdout)
 

@@ -212,7 +212,8 @@ def _describe_backup_server(settings: Row) -> list[str]:
     server = get_text(settings, "server")
     address = f"[{server}]" if ":" in server else server
     user = get_text(settings, "username", "root@pam")
-    repository = f"{user}@{address}:{settings.get('port', PBS_PORT)}:{get_text(settings, 'datastore')}"
+    port = f":{settings['port']}" if str(settings.get("port", PBS_PORT)) != PBS_PORT else ""
+    repository = f"{user}@{address}{port}:{get_text(settings, 'datastore')}"
     return [repository, get_text(settings, "namespace"), get_text(settings, "fingerprint")]
 
 

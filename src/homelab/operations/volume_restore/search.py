@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
-from homelab.errors import CannotBegin, Failed, run_hint
+from homelab.errors import Failed, run_hint
 from homelab.guest.access.qemu_agent import query_agent
 from homelab.operations.volume_restore import scratch
 from homelab.operations.volume_restore.archives import Backup, Location, find_named_backup, list_backups, list_locations
@@ -40,7 +40,7 @@ class Found(NamedTuple):
 
 
 def list_candidates(survey: Survey, volume: Volume, backup_id: str) -> list[Candidate]:
-    """Return the backups to search, newest first, or only the one with `backup_id`. Raise CannotBegin without any."""
+    """Return the backups to search, newest first, or only the one with `backup_id`. Raise Failed without any."""
     if backup_id:
         backups = [find_named_backup(survey.archives, backup_id, survey.vms)]
     else:
@@ -54,7 +54,7 @@ def list_candidates(survey: Survey, volume: Volume, backup_id: str) -> list[Cand
         return usable[:MAX_UNPACKED]
 
     why = "its disk was left out of the backups" if backups else f"Proxmox has no backup of {volume.node or 'its VM'}"
-    raise CannotBegin(f"cannot restore {volume.title}", why, _suggest_list())
+    raise Failed(f"cannot restore {volume.title}", why, _suggest_list())
 
 
 @contextmanager

@@ -16,7 +16,7 @@ from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, run_as_root, stat_paths
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
-from homelab.errors import CannotBegin, Failed, join_hints, run_hint
+from homelab.errors import Failed, join_hints, run_hint
 from homelab.guest.files.k3s_files import is_system_path
 from homelab.guest.storage.disk_usage import FULL_PERCENT
 from homelab.guest.storage.mounts import read_mounts
@@ -39,11 +39,11 @@ ASIDE_MARK = ".before-"
 RESTART_TIMEOUT_S = 600
 
 
-def refuse(volume: Volume, why: str, cure: str = "") -> CannotBegin:
+def refuse(volume: Volume, why: str, cure: str = "") -> Failed:
     """Return the error for a volume whose directory cannot be replaced."""
     copy = command("restore-volume", shlex.quote(volume.title), "--to old-files")
     copy_hint = run_hint("To copy the old files to this computer instead, run:", copy)
-    return CannotBegin(f"cannot restore {volume.title}", why, join_hints(cure, copy_hint))
+    return Failed(f"cannot restore {volume.title}", why, join_hints(cure, copy_hint))
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ class LiveDirectory:
         return posixpath.join(self.parent, STAGING_NAME)
 
     def require_replaceable(self) -> None:
-        """Raise CannotBegin if renaming the directory would fail, or would move more than the volume."""
+        """Raise Failed if renaming the directory would fail, or would move more than the volume."""
         path = self.volume.path
         if is_system_path(path):
             raise refuse(self.volume, f"{path} belongs to the system")
@@ -72,7 +72,7 @@ class LiveDirectory:
             raise refuse(self.volume, f"{path} is a symbolic link")
 
     def require_room(self, size_bytes: int) -> None:
-        """Raise CannotBegin if the old files do not fit beside the present ones, because k3s would evict pods."""
+        """Raise Failed if the old files do not fit beside the present ones, because k3s would evict pods."""
         self.discard_staging()
         self._run(["mkdir", "-p", self.parent])
         usage = checked.query(SudoRunner(self.shell), ["df", "-B1", "--output=size,avail", self.parent]).stdout

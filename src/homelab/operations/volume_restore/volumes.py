@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from homelab.context import Context
-from homelab.errors import CannotBegin, join_hints, run_hint
+from homelab.errors import CannotBegin, Failed, join_hints, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup import archive, retention
 from homelab.k3s_manager.backup.manifest import POD_HOST_PATH, VolumeRecord
@@ -73,7 +73,7 @@ def read_volumes(context: Context, k3s: K3sManager, k3s_facts: K3sFacts) -> dict
 
 
 def select_volume(volumes: Sequence[Volume], name: str, *, has_backup: bool) -> Volume:
-    """Return the volume that the user has named. Raise CannotBegin if no backup of a VM can have its files.
+    """Return the volume that the user has named. Raise Failed if no backup of a VM can have its files.
 
     If the user has chosen a backup (`has_backup`), it may have a claim that nothing else remembers.
     """
@@ -96,7 +96,7 @@ def select_volume(volumes: Sequence[Volume], name: str, *, has_backup: bool) -> 
     if not volume.path and not has_backup:
         cure = "Use Longhorn's own backups." if volume.driver == LONGHORN else "Use the backups of that storage."
         why = f"it is not a directory in a VM, but a volume of {volume.driver}"
-        raise CannotBegin(f"cannot restore {name}", why, cure)
+        raise Failed(f"cannot restore {name}", why, cure)
     return volume
 
 

@@ -69,7 +69,7 @@ def run(context: Context, request: Request) -> int:
 
 
 def _open_live_directory(survey: Survey, volume: Volume) -> LiveDirectory:
-    """Log in to the volume's node. Raise CannotBegin if the volume cannot be replaced."""
+    """Log in to the volume's node. Raise Failed if the volume cannot be replaced."""
     if not volume.claim:
         raise swap.refuse(volume, "homelab replaces only the volumes of claims, and no host paths")
     if not survey.facts.k3s.is_known:

@@ -1,0 +1,361 @@
+"""What a restore does when a host, a VM or the cluster is not as it hopes. The machines answer from a table."""
+
+import shlex
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from homelab.clients.ssh.shell import CommandResult
+from homelab.errors import Failed, Problem
+from homelab.main import main
+from homelab.model import GIB, Facts, K3sFacts
+from homelab.operations.volume_restore import host, listing, scratch, survey, transfer, workflow
+from homelab.operations.volume_restore.image import Extent, FileSystem, Image, SavedDirectory
+from homelab.operations.volume_restore.volumes import read_volumes
+from homelab.report import Report
+from homelab.state.records import volume_swaps
+from homelab.volume_backups.reader import ArchiveReader
+from support.changes import replace
+from unit.backup_home import FIRST, LOCAL, LOCAL_LVM, NIGHT, BackupHome, volume
+from unit.builders import k3s_cluster
+
+STORAGE = "/var/lib/rancher/k3s/storage"
+PATH = f"{STORAGE}/db"
+METADATA = (Path(__file__).parents[3] / "data/pvck-metadata.txt").read_text()
+
+
+def ok(stdout=""):
+    return CommandResult(0, stdout, "")
+
+
+def failed(stderr, exit_code=1):
+    return CommandResult(exit_code, "", stderr)
+
+
+class Machine:
+    """Answers with the first of `answers` whose key is in the command line. A list gives its items in turn."""
+
+    where = ssh_command = "machine"
+
+    def __init__(self, answers):
+        self.answers, self.lines = answers, []
+
+    def run(self, command, *, stdin=None, **_):
+        line = shlex.join(command)
+        self.lines.append(line)
+        answer = next((answer for words, answer in self.answers.items() if words in line), ok())
+        answer = answer.pop(0) if isinstance(answer, list) else answer
+        if hasattr(stdin, "read") and not answer.exit_code:
+            stdin.read()
+        return answer
+
+    def stream(self, command, on_stdout, **_):
+        result = self.run(command)
+        for line in result.stdout.splitlines():
+            on_stdout(line.encode())
+        return result
+
+
+def app_pod(*claims, owner="StatefulSet"):
+    volumes = [{"name": claim, "persistentVolumeClaim": {"claimName": claim}} for claim in ("db", *claims)]
+    owners = [{"kind": owner, "name": "app"}] if owner else []
+    metadata = {"name": "app", "namespace": "apps", "uid": "1", "ownerReferences": owners}
+    return {"metadata": metadata, "spec": {"nodeName": FIRST, "volumes": volumes}, "status": {"phase": "Running"}}
+
+
+class Home(BackupHome):
+    """A restore of apps/db succeeds here. `on_read` is called with the number of each reading of the pods."""
+
+    def __init__(self, state_dir, monkeypatch):
+        super().__init__(state_dir)
+        self.backup = self.save(99)
+        self.host = Machine(
+            {"blkid": ok("ext4"), " find ": ok(f"/mnt{PATH}\0"), " du ": ok("4096 x"), " tar ": ok("x\ny")}
+        )
+        self.guest = Machine(
+            {" stat ": ok(f"777:0:directory:{PATH}"), " df ": ok(f"Size Avail\n{100 * GIB} {6 * GIB}")}
+        )
+        self.pools, self.readings, self.on_read = {}, 0, lambda _: None
+        self.is_k3s_up = True
+        self.pve.root.return_value = self.host
+        self.pve.pool_comment.side_effect = self.pools.get
+        self.pve.create_pool.side_effect = self.pve.set_pool_comment.side_effect = self.pools.__setitem__
+        self.pve.delete_pool.side_effect = self.pools.pop
+        self.server = Mock(spec=["pods", "kubectl"])
+        self.server.pods.side_effect = self._read_pods
+        self.k3s.servers = Mock(spec=["ask"], ask=lambda request: request(self.server))
+        self.k3s.guests = Mock(spec=["connect"], connect=lambda *_: self.guest)
+        for module in (workflow, listing):
+            monkeypatch.setattr(module, "take_survey", self._take_survey)
+        monkeypatch.setattr(workflow, "settle_unfinished", lambda *_: None)
+
+    def _read_pods(self, **_):
+        self.readings += 1
+        self.on_read(self.readings)
+        return self.pods
+
+    def _take_survey(self, context):
+        k3s_facts = k3s_cluster(*self.members) if self.is_k3s_up else K3sFacts(True, problem=Problem("down"))
+        volumes = read_volumes(context, self.k3s, k3s_facts)
+        return survey.Survey(context, self.k3s, Facts(tuple(self.nodes), k3s_facts), ArchiveReader(context), volumes)
+
+    def restore(self, name="apps/db", *, is_dry_run=False, assume_yes=True, **options):
+        self.context = replace(self.open(is_dry_run=is_dry_run), report=Report())
+        return workflow.run(self.context, workflow.Request(name, assume_yes=assume_yes, **options))
+
+    def fail(self, *arguments, **options):
+        with pytest.raises(Failed) as error:
+            self.restore(*arguments, **options)
+        return f"{error.value} {error.value.cure}"
+
+    @property
+    def has_swapped(self):
+        return any(" mv " in line for line in self.guest.lines)
+
+
+@pytest.fixture
+def home(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
+    return Home(tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("machine", "words", "answer", "expected"),
+    [
+        ("guest", "/proc/mounts", ok(f"/dev/sdc {PATH}/big ext4 rw 0 0"), "big is a mount point"),
+        ("guest", " stat ", ok(f"777:0:symbolic link:{PATH}"), "is a symbolic link"),
+        ("guest", " df ", ok(f"{100 * GIB} {4 * GIB}"), "needs 1 GiB more"),
+        ("guest", " tar ", failed("No space left on device", 2), "No space left on device"),
+        ("host", " tar ", CommandResult(2, "a stream that looks whole", "I/O error"), "I/O error"),
+        ("host", "systemd-run", failed("vma: wrong checksum", 133), "wrong checksum"),
+        ("host", "systemd-run", failed("", 28), "no storage there has room"),
+        ("host", "blkid", failed("", 2), "no ext4 file system"),
+        ("host", " find ", ok(f"/mnt{STORAGE}/pvc-1_apps_other\0"), "which have apps/other"),
+        ("host", " find ", failed(f"find: '/mnt{STORAGE}': No such file or directory"), "which have nothing"),
+        ("host", " find ", failed("mount: /mnt: No such file or directory", 32), "mount: /mnt"),
+    ],
+)
+def test_failure_before_the_swap_leaves_the_volume_alone_and_nothing_behind(home, machine, words, answer, expected):
+    getattr(home, machine).answers[words] = answer
+
+    assert expected in home.fail()
+    assert (home.has_swapped, home.pools) == (False, {})
+    assert " tar " not in home.guest.lines[-1]  # the staging directory was removed afterwards
+
+
+@pytest.mark.parametrize(
+    ("attribute", "value", "expected"),
+    [
+        ("volumes", [volume(source={"hostPath": {"path": "/var/lib"}})], "belongs to the system"),
+        ("volumes", [volume(nodes=())], "not a directory on one k3s node"),
+        ("volumes", [], "Install the app again"),
+        ("is_k3s_up", False, "k3s does not answer"),
+    ],
+)
+def test_volume_that_cannot_be_replaced_is_refused_before_anything_is_unpacked(home, attribute, value, expected):
+    setattr(home, attribute, value)
+
+    text = home.fail(backup_id=home.backup)
+
+    assert (expected in text, "--to old-files" in text, home.host.lines) == (True, True, [])
+
+
+def test_node_that_is_not_ready_and_a_missing_backup_or_answer_are_refused_early(home):
+    assert "--yes" in home.fail(assume_yes=False)
+    home.saved_configs[home.backup] = home.vm.config._replace(values={"name": FIRST})
+    assert "left out of the backups" in home.fail()
+    home.contents.clear()
+    assert f"no backup of {FIRST}" in home.fail()
+    home.members = [home.members[0]._replace(is_ready=False)]
+    assert ("is not Ready" in home.fail(), home.host.lines) == (True, [])
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"),
+    [
+        (lambda home: home.volumes.clear(), "the claim has changed"),
+        (lambda home: home.pods.append(app_pod(owner="")), "no controller"),
+        (lambda home: home.pools.update({"homelab-scratch-pve1": "another run"}), "taken over"),
+    ],
+)
+def test_change_while_the_question_is_open_stops_the_restore(home, change, expected):
+    home.on_read = lambda number: number == 2 and change(home)
+
+    assert (expected in home.fail(), home.has_swapped) == (True, False)
+    assert list(home.pools.values()) == (["another run"] if expected == "taken over" else [])
+
+
+def test_pod_without_a_controller_that_appears_during_the_copy_is_kept_and_remembered(home):
+    home.on_read = lambda number: number == 4 and home.pods.append(app_pod(owner=""))
+
+    assert "still uses the earlier files" in home.fail()
+    home.server.kubectl.assert_not_called()
+    assert volume_swaps.list_unfinished(home.context.journal) == [("apps/db", home.backup)]
+    home.go_to(NIGHT + 31)
+    assert volume_swaps.list_unfinished(home.context.journal) == []
+
+
+@pytest.mark.parametrize(("uid", "expected"), [("1", "has not ended"), ("2", "0 of 1 pods are Ready")])
+def test_app_that_does_not_come_back_is_reported_with_the_place_of_its_files(home, capsys, uid, expected):
+    home.pods = [app_pod("thumbnails")]
+    successor = app_pod()
+    successor["metadata"]["uid"] = uid
+    home.server.kubectl.side_effect = lambda *_: setattr(home, "pods", [successor])
+
+    assert expected in home.fail()
+    output = "".join(capsys.readouterr())
+    assert (f"{PATH}.before-" in output, "also uses apps/thumbnails" in output) == (True, True)
+
+
+def test_finished_job_needs_no_successor_and_a_young_claim_names_the_earlier_backup(home, capsys):
+    home.pods, home.volumes, earlier = [app_pod(owner="Job")], [volume(created=98)], home.save(97)
+    home.server.kubectl.side_effect = lambda *_: setattr(home, "pods", [])
+
+    assert home.restore() == 0
+    assert f"earlier files may be in {earlier}" in "".join(capsys.readouterr())
+
+
+def test_missing_directory_comes_back_with_nothing_set_aside(home, capsys):
+    home.storages["pve1"].append(LOCAL_LVM._replace(name="thick", kind="lvm"))
+    home.guest.answers[" stat "] = failed(f"stat: cannot statx '{PATH}': No such file or directory")
+
+    assert home.restore() == 0
+    assert [line for line in home.guest.lines if " mv " in line] == [
+        f"sudo -n mv -T {STORAGE}/homelab-restore.new {PATH}"
+    ]
+    assert ".before-" not in "".join(capsys.readouterr())
+
+
+def test_thin_volume_is_tried_after_a_file_has_run_out_of_room_and_is_freed(home):
+    volume_id = f"local-lvm:{scratch.VOLUME_NAME}"
+    home.pools["homelab-scratch-pve1"] = "of a killed run"
+    home.host.answers |= {
+        "systemd-run": [failed("", 28), ok("progress 50% (read 1 bytes)\nCTIME: Tue")],
+        "pvesm list": [ok(), ok(), ok(f"{volume_id} raw")],
+        "pvesm path": ok("/dev/pve/scratch\n"),
+    }
+
+    assert home.restore() == 0
+    first, second = (line for line in home.host.lines if line.startswith("systemd-run"))
+    assert f"/var/lib/vz/pve1-homelab-scratch.raw {100 * GIB} local {16 << 20} scsi20" in first
+    assert f"/dev/pve/scratch {100 * GIB} local-lvm {40 << 20} scsi20" in second
+    assert (home.host.lines[-1], home.pools) == (f"pvesm free {volume_id}", {})
+
+
+def test_image_that_cannot_be_removed_stays_marked_until_a_later_run_can(home, capsys):
+    home.host.answers["rm -f"] = [ok(), failed("Stale file handle"), failed("Stale file handle"), ok()]
+    assert home.restore() == 0
+    assert "a scratch image may be left on pve1" in capsys.readouterr().err
+
+    remaining = []
+    for day, is_dry_run in ((0.9, False), (1.1, True), (1.2, False), (1.3, False)):
+        home.go_to(NIGHT + day)
+        context = home.open(is_dry_run=is_dry_run)
+        context.result.pools = frozenset(home.pools)
+        scratch.remove_leftovers(context)
+        remaining.append(len(home.pools))
+    assert remaining == [1, 1, 1, 0]
+
+
+@pytest.mark.parametrize(
+    ("settings", "repository"),
+    [({"server": "nas"}, "root@pam@nas:store"), ({"server": "fd00::1", "port": 8443}, "root@pam@[fd00::1]:8443:store")],
+)
+def test_backup_server_is_named_as_proxmox_names_it(home, settings, repository):
+    home.pve.storage_settings.return_value[0] |= {"type": "pbs", "datastore": "store"} | settings
+
+    assert home.restore() == 0
+    assert next(shlex.split(line)[-3:] for line in home.host.lines if "systemd-run" in line) == [repository, "", ""]
+
+
+def test_host_that_env_does_not_name_is_reached_through_another(home):
+    home.storages["pve2"] = [LOCAL, LOCAL_LVM]
+
+    host.connect(ArchiveReader(home.open()), "pve2").run(["rm", "a b"])
+
+    assert shlex.split(home.host.lines[0])[-2:] == ["root@192.0.2.2", "rm 'a b'"]
+
+
+def test_file_systems_are_found_in_partitions_and_logical_volumes():
+    kinds = {"-O 2097152 ": "LVM2_member", "-O 1048576 ": "ext4", f"-O {11 << 20} ": "ext4", "blkid": "swap"}
+    answers = {"partx": ok("2048 2048\n4096 409600\n"), "pvck": ok(METADATA)}
+    machine = Machine(answers | {words: ok(kind) for words, kind in kinds.items()})
+
+    found = Image(host.Host("pve1", machine), "/image").list_file_systems()
+
+    assert [one.extent for one in found] == [(11 << 20, 60 << 20), (1 << 20, 1 << 20)]
+
+
+def test_disk_of_its_own_is_copied_out_whole_and_a_dry_run_copies_nothing(home, tmp_path, monkeypatch):
+    media = {"scsihw": "virtio-scsi-single", "scsi1": "local-lvm:vm-107-disk-2,size=1G"}
+    config = home.vm.config._replace(values={**home.vm.config.values, **media})
+    home.nodes[0] = home.nodes[0]._replace(vm=home.vm._replace(config=config))
+    home.file_systems.append(home.file_systems[0]._replace(mount_point="/media", scsi_unit=1))
+    monkeypatch.setattr(transfer, "unpack_here", lambda _directory, pipe: pipe.read())
+
+    assert (home.restore(f"{FIRST}:/media", directory=tmp_path / "new", is_dry_run=True), home.host.lines) == (0, [])
+    assert home.restore(f"{FIRST}:/media", directory=tmp_path / "new") == 0
+    assert any(" tar -C /mnt " in line for line in home.host.lines)
+
+
+def test_receiver_that_ends_early_stops_the_sender_and_its_error_is_reported(tmp_path):
+    machine = Machine({"tar": ok(("x" * 100_000 + "\n") * 50)})
+    source = SavedDirectory(FileSystem(host.Host("pve1", machine), "/image", Extent(0, 0)), "/volume")
+    (tmp_path / "file").touch()
+    sizes = []
+
+    with pytest.raises(Failed, match="Not a directory"):
+        transfer.copy(source, partial(transfer.unpack_here, tmp_path / "file/new"), sizes.append)
+    assert sizes == []
+    with pytest.raises(Failed, match="tar: "):
+        transfer.copy(source, partial(transfer.unpack_here, tmp_path / "new"), sizes.append)
+
+
+@pytest.mark.parametrize(("name", "expected"), [("", "it is not empty"), ("file", "Not a directory")])
+def test_copy_needs_a_new_or_empty_directory(home, tmp_path, name, expected):
+    (tmp_path / "file").touch()
+
+    assert expected in home.fail(directory=tmp_path / name)
+
+
+def test_list_says_what_is_known_of_each_claim(home, capsys):
+    share = volume("share", source={"nfs": {}}, nodes=())
+    home.volumes += [share, volume("young", created=99.5), volume("unsaved", nodes=("other",))]
+    home.members.append(home.members[0]._replace(name="other", labels={"kubernetes.io/hostname": "other"}))
+    home.members[1] = home.members[1]._replace(is_ready=False, system_uuid="")
+
+    listing.run(replace(home.open(), report=Report()))
+
+    out, err = capsys.readouterr()
+    assert out.splitlines()[1:5] == [
+        "apps/db       k3s-vm-pve1  1d 2h ago",
+        "apps/share                 not in a VM (nfs)",
+        "apps/unsaved  other        none",
+        "apps/young    k3s-vm-pve1  1d 2h ago, before this claim was created",
+    ]
+    assert "set aside on other are unknown" in err
+
+
+def test_list_without_k3s_has_the_backups_and_a_warning(home, capsys):
+    home.is_k3s_up = False
+
+    listing.run(replace(home.open(), report=Report()))
+
+    out, err = capsys.readouterr()
+    assert (home.backup in out, "k3s does not answer" in err) == (True, True)
+
+
+@pytest.mark.parametrize(
+    ("words", "expected"),
+    [
+        (["photos"], "neither NAMESPACE/CLAIM"),
+        (["vm:/"], "neither NAMESPACE/CLAIM"),
+        ([" Apps/DB ", "--json"], "only for the list"),
+        (["--to", "x"], "need a claim"),
+    ],
+)
+def test_wrong_command_line_is_refused(capsys, words, expected):
+    assert main(["restore-volume", *words]) == 2
+    assert expected in "".join(capsys.readouterr())
