@@ -21,13 +21,13 @@ from pathlib import Path
 from statistics import median
 
 from bench.speed import Figure
+from homelab.clients.proxmox import unpack_unit
 from homelab.clients.proxmox.ssh_transport import SshTransport
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import SshPool
 from homelab.operations.volume_restore import transfer
 from homelab.operations.volume_restore.host import Host
 from homelab.operations.volume_restore.image import Image, SavedDirectory
-from homelab.operations.volume_restore.scratch import format_unpack_command
 from homelab.operations.volume_restore.swap import LiveDirectory
 from homelab.operations.volume_restore.volumes import Volume
 from support.unpacking_host import SCRIPT, write_stand_ins
@@ -128,7 +128,9 @@ def restore(folder, port):
     with SshPool(settings) as to_host, SshPool(settings) as to_vm:
         host = Host("host", SshTransport("", to_host.node("127.0.0.1", port), "root"))
         image = Image(host, f"{folder}/scratch.raw")
-        unpack = format_unpack_command([image.path, str(DRIVE_BYTES), "local", "1", "scsi20", "local:backup/a.vma.zst"])
+        unpack = unpack_unit.format_command(
+            [image.path, str(DRIVE_BYTES), "local", "1", "scsi20", "local:backup/a.vma.zst"]
+        )
         assert host.stream(unpack, len, SCRIPT).exit_code == 0
 
         (file_system,) = image.list_file_systems()

@@ -85,6 +85,8 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
         ("revoke token", "pveum user token remove"),
         ("deleted namespace", "homelab restore --rollback FILE"),
         ("deleted deployment", "homelab restore --rollback FILE"),
+        ("I deleted my photos", "homelab restore-volume"),
+        ("one deleted file", "--to DIR"),
         ("I pushed .env to a public repository", "pveum user token remove"),
         ("lost kubeconfig", "cannot revoke"),
         ("rotate the k3s token", "on every server"),

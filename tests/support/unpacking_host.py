@@ -5,13 +5,11 @@ Only the programs that need Proxmox or systemd are stand-ins. For their `vma`, a
 
 import os
 import subprocess
-from pathlib import Path
 
-import homelab
+from homelab.clients.proxmox import unpack_unit
 from homelab.clients.ssh.shell import CommandResult
-from homelab.operations.volume_restore.scratch import format_unpack_command
 
-SCRIPT = (Path(homelab.__file__).parent / "clients/proxmox/unpack_drive.sh").read_bytes()
+SCRIPT = unpack_unit.read_script()
 STAND_INS = {
     "sudo": 'shift; exec "$@"',
     # Like a unit, it ends all processes with the main one.
@@ -75,4 +73,4 @@ class ThisMachine:
 
     def unpack(self, image, size_bytes, backup, *server, reserve_kib=1):
         arguments = [str(image), str(size_bytes), "local", str(reserve_kib), "scsi20", backup, *server]
-        return self.run(format_unpack_command(arguments), stdin=SCRIPT)
+        return self.run(unpack_unit.format_command(arguments), stdin=SCRIPT)

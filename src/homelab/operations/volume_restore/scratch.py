@@ -5,20 +5,18 @@ host. Every run sees that pool without a further request, so the schedule can cl
 """
 
 import posixpath
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from importlib import resources
 from typing import NamedTuple
 
-from homelab.clients.proxmox.parsers import Row, get_text
+from homelab.clients.proxmox import unpack_unit
 from homelab.clients.ssh import checked
 from homelab.context import Context
 from homelab.errors import Failed, Problem
 from homelab.model import DAY_S, Drive, StorageState, VolumeRow
 from homelab.model.sizes import format_bytes
-from homelab.operations.volume_restore.host import COPY_TIMEOUT_S, Host, connect
+from homelab.operations.volume_restore.host import Host, connect
 from homelab.operations.volume_restore.image import LVM_HEADER_FILE, Image
 from homelab.planning.specification.values import get_size_bytes
 from homelab.state.vm_notes import format_time, parse_time
@@ -27,17 +25,13 @@ from homelab.volume_backups.reader import ArchiveReader
 
 POOL_PREFIX = "homelab-scratch-"
 COMMENT_PREFIX = "homelab restore-volume has had a scratch image on this host since "
-UNIT = "homelab-unpack"
 FILE_NAME = "homelab-scratch.raw"
 NO_VM = "999999999"
 """The highest VMID. Under the ID of a real VM, `qm rescan` would add the volume to that VM."""
 VOLUME_NAME = f"vm-{NO_VM}-homelab-scratch"
 VOLUME_KINDS = frozenset({"lvmthin", "zfspool"})
 MIN_FREE_PERCENT = 10
-NO_ROOM, UNIT_NOT_LOADED = 28, 5
-PROGRESS = re.compile(rb"progress (\d+)%")
-"""Both vma and pbs-restore print lines such as `progress 12% (read 4123262976 bytes, ...`."""
-PBS_PORT = "8007"
+UNIT_NOT_LOADED = 5
 
 
 class Site(NamedTuple):
@@ -93,18 +87,19 @@ class Scratch:
         """Replace the image with this drive, on the first storage that turns out to have room. Raises Failed."""
         self.require_own()
         _remove_image(self.reader, self.host)
-        server = _describe_backup_server(self.reader.read_settings(backup.storage))
+        server = unpack_unit.describe_backup_server(self.reader.read_settings(backup.storage))
         what = f"cannot unpack {backup.volume} on {self.host.name}"
 
         for site in rank_sites(self._measure_sites(), backup, get_size_bytes(drive)):
             path = site.file or self._allocate(site, get_size_bytes(drive))
             arguments = [path, str(get_size_bytes(drive)), site.storage.name, str(site.reserve_bytes // 1024)]
             arguments += [drive.key, backup.volume, *server]
-            script = resources.files("homelab.clients.proxmox").joinpath("unpack_drive.sh").read_bytes()
-            result = self.host.stream(format_unpack_command(arguments), self._show_progress, script)
+            result = self.host.stream(
+                unpack_unit.format_command(arguments), self._show_progress, unpack_unit.read_script()
+            )
             if result.exit_code == 0:
                 return Image(self.host, path)
-            if result.exit_code != NO_ROOM:
+            if result.exit_code != unpack_unit.NO_ROOM:
                 why = checked.Failure(["the unit"], result).why
                 raise Failed(what, why, "If this backup is damaged, choose another one with --from.")
             _remove_image(self.reader, self.host)
@@ -131,7 +126,7 @@ class Scratch:
 
     def _show_progress(self, output: bytes) -> None:
         self.context.cluster_lock.note_activity()
-        if percentages := PROGRESS.findall(output):
+        if percentages := unpack_unit.PROGRESS.findall(output):
             self.context.report.progress(f"{int(percentages[-1])}%")
 
 
@@ -168,21 +163,13 @@ def remove_leftovers(context: Context) -> None:
                 _clean_up(reader, connect(reader, name))
 
 
-def format_unpack_command(arguments: list[str]) -> list[str]:
-    """Return the command that runs unpack_drive.sh from its input. The unit watches the room even if SSH is cut."""
-    properties = (f"--property=RuntimeDirectory={UNIT}", f"--property=RuntimeMaxSec={COPY_TIMEOUT_S}")
-    escaped = [word.replace("$", "$$") for word in arguments]  # systemd would expand a single $
-    options = (f"--unit={UNIT}", "--collect", "--quiet", "--wait", "--pipe", *properties)
-    return ["systemd-run", *options, "bash", "-s", "--", *escaped]
-
-
 def _clean_up(reader: ArchiveReader, host: Host) -> None:
     _remove_image(reader, host)
     reader.context.pve.delete_pool(POOL_PREFIX + host.name)
 
 
 def _remove_image(reader: ArchiveReader, host: Host) -> None:
-    host.output(["systemctl", "stop", UNIT], checked.exit_codes(UNIT_NOT_LOADED))
+    host.output(["systemctl", "stop", unpack_unit.NAME], checked.exit_codes(UNIT_NOT_LOADED))
     sites = _list_sites(reader, host.name)
     host.output(["rm", "-f", LVM_HEADER_FILE, *(site.file for site in sites if site.file)])
     for site in (site for site in sites if not site.file):
@@ -200,21 +187,6 @@ def _list_sites(reader: ArchiveReader, host: str) -> list[Site]:
         elif storage.kind in VOLUME_KINDS and "images" in storage.content and reader.is_thin(storage):
             sites.append(Site(storage, storage.total_bytes))
     return sites
-
-
-def _describe_backup_server(settings: Row) -> list[str]:
-    """Return the repository, namespace and fingerprint of a Proxmox Backup Server, or nothing for another storage.
-
-    Source: get_repository in PVE/PBSClient.pm.
-    """
-    if get_text(settings, "type") != "pbs":
-        return []
-    server = get_text(settings, "server")
-    address = f"[{server}]" if ":" in server else server
-    user = get_text(settings, "username", "root@pam")
-    port = f":{settings['port']}" if str(settings.get("port", PBS_PORT)) != PBS_PORT else ""
-    repository = f"{user}@{address}{port}:{get_text(settings, 'datastore')}"
-    return [repository, get_text(settings, "namespace"), get_text(settings, "fingerprint")]
 
 
 def _describe_leftover(host: str, error: Failed) -> Problem:

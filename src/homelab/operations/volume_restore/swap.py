@@ -8,13 +8,11 @@ import posixpath
 import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import partial
-from io import FileIO
 
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, run_as_root, stat_paths
-from homelab.clients.ssh.shell import Shell
+from homelab.clients.ssh.shell import Readable, Shell
 from homelab.context import Context
 from homelab.errors import Failed, join_hints, run_hint
 from homelab.guest.files.k3s_files import is_system_path
@@ -32,6 +30,7 @@ from homelab.operations.volume_restore.image import TAR_OPTIONS
 from homelab.operations.volume_restore.volumes import Volume
 from homelab.runtime.clock import Wait, wait_while
 from homelab.runtime.invocation import command
+from homelab.state.vm_notes import format_time
 
 STAGING_NAME = "homelab-restore.new"
 """Not PATH.new, which may be the owner's. One name for all volumes lets any restore clean up after a killed one."""
@@ -82,7 +81,7 @@ class LiveDirectory:
             why = f"{self.volume.node} needs {format_bytes(missing_bytes)} more to hold the old and the present files"
             raise refuse(self.volume, why, "Free some space in that VM, or raise its VM_DISK_SIZE.")
 
-    def receive(self, archive: FileIO) -> None:
+    def receive(self, archive: Readable) -> None:
         """Unpack a tar archive into the staging directory, and flush it to the disk. Raises Failed."""
         self._run(["mkdir", "-p", "-m", "700", self.staging])
         error = checked.node_failed(f"cannot write the files in {self.volume.node}", "Run again.")
@@ -98,7 +97,7 @@ class LiveDirectory:
         path = self.volume.path
         aside = ""
         if stat_paths(self.shell, [path]):
-            aside = f"{path}{ASIDE_MARK}{datetime.fromtimestamp(now, UTC):%Y%m%d-%H%M%S}"
+            aside = f"{path}{ASIDE_MARK}{format_time(now).replace(':', '')}"
             self._run(["mv", "-T", path, aside])
         self._run(["mv", "-T", self.staging, path], ["sync", "-f", path])
         return aside
