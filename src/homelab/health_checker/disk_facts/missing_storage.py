@@ -1,13 +1,13 @@
-"""Detects the VM disks whose storage is inactive, removed or empty. `recovery` has the steps if they stay lost."""
+"""Detects the VM disks whose storage is inactive, disabled, removed or empty. `recovery` has the ways back."""
 
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from shlex import join
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.errors import is_unknown_storage
+from homelab.clients.proxmox.errors import is_storage_of_other_hosts, is_unknown_storage
 from homelab.context import Context
-from homelab.errors import Failed, Problem, join_hints, join_unique, or_none, run_hint
+from homelab.errors import Failed, Problem, join_hints, join_unique, or_none, run_hint, split_hints
 from homelab.model import TAG_UNFINISHED, Drive, NodeFacts, Severity, VmFacts
 from homelab.model.facts import LostDisks
 from homelab.model.health import HealthFinding, HealthKind
@@ -18,19 +18,36 @@ from homelab.runtime.thread_pool import ThreadPool
 
 
 def find_vms_without_storage(context: Context, running: Iterable[NodeFacts]) -> list[HealthFinding]:
-    """Return a finding for each running VM that would not start again. A stopped VM's verdict says so instead."""
+    """Return a finding for each running VM that would not start again. One with `lost_disks` has a cause instead."""
 
     def check(node: NodeFacts) -> HealthFinding | None:
-        problem = find_missing_storage(context.pve, node.found)
-        if problem is None:
+        lost = find_lost_disks(context.pve, node.found)
+        if lost is None:
             return None
+        problem = _advise_while_running(node.found, lost)
         problem = problem._replace(what=f"{node.vm_title} would not start again: {problem.what}")
         return HealthFinding(HealthKind.STORAGE_MISSING, node.config.vm_name, Severity.ERROR, problem, label=node.label)
 
-    listed = {storage.name for storage in context.result.storages}
-    doubtful = [node for node in running if node.found.config.needed_storages - listed]
+    def is_doubtful(vm: VmFacts) -> bool:
+        # Proxmox lists an inactive storage without a size, and a disabled one not at all.
+        working = {one.name for one in context.result.storages if one.node == vm.node and one.total_bytes}
+        return not vm.config.needed_storages <= working
+
+    doubtful = [node for node in running if node.lost_disks is None and is_doubtful(node.found)]
     with ThreadPool() as pool:
         return [finding for finding in pool.map(check, doubtful) if finding]
+
+
+def _advise_while_running(vm: VmFacts, lost: LostDisks) -> Problem:
+    """Return the problem of a VM that still works. The steps of a recovery are offered only once it is off."""
+    if not lost.drives:
+        return lost.problem
+    return lost.problem._replace(
+        cure=join_hints(
+            *(hint for hint in split_hints(lost.problem.cure) if str(hint) != point_to_recovery()),
+            f"If it is gone for good, copy what you need out of the VM, shut it down on {vm.node}, and look again.",
+        )
+    )
 
 
 def find_lost_disks(pve: Proxmox, vm: VmFacts) -> LostDisks | None:
@@ -48,12 +65,17 @@ def find_lost_disks(pve: Proxmox, vm: VmFacts) -> LostDisks | None:
     cure = join_unique(loss.problem.cure for loss in losses)
     lost = tuple(drive for loss in losses for drive in loss.drives)
     holder = find_data_drive(vm.config) if uses_data_disk(vm.config) else vm.config.system_drive
+    # A VM that runs keeps its open disks when their storage is only removed or disabled.
+    faults = (loss for loss in losses if not (loss.is_storage_removed or loss.is_storage_disabled))
+    failed = [drive for loss in faults for drive in loss.drives]
     return LostDisks(
         Problem(what, "", join_hints(cure, point_to_recovery() if lost else "")),
         lost,
         has_k3s_data=holder in lost,
         is_storage_removed=any(loss.is_storage_removed for loss in losses),
         is_storage_active=any(loss.is_storage_active for loss in losses),
+        is_storage_disabled=any(loss.is_storage_disabled for loss in losses),
+        is_fatal=holder in failed or vm.config.system_drive in failed,
     )
 
 
@@ -61,8 +83,8 @@ def _examine_storage(pve: Proxmox, vm: VmFacts, storage: str, drives: Sequence[D
     """Return what is lost of the VM's drives on one storage. This takes one request if nothing is."""
     try:
         volumes = pve.missing_disks(vm.node, vm.vmid, [drive.volume for drive in drives]) or ()
-    except Failed:
-        return _examine_activation(pve, vm, storage, drives)
+    except Failed as error:
+        return _examine_activation(pve, vm, storage, drives, error)
 
     missing = tuple(drive for drive in drives if drive.volume in volumes)
     if missing and _is_gone(pve, vm, storage):
@@ -78,21 +100,34 @@ def _examine_storage(pve: Proxmox, vm: VmFacts, storage: str, drives: Sequence[D
     return LostDisks(problem, lost, is_storage_active=True)
 
 
-def _examine_activation(pve: Proxmox, vm: VmFacts, storage: str, drives: Sequence[Drive]) -> LostDisks | None:
-    """Return the loss if Proxmox cannot activate the storage. A loose cable looks the same as a dead drive."""
+def _examine_activation(
+    pve: Proxmox, vm: VmFacts, storage: str, drives: Sequence[Drive], error: Failed
+) -> LostDisks | None:
+    """Return the loss if Proxmox cannot activate the storage. `error` is that of the attempt to list it.
+
+    A loose cable looks the same as a dead drive. A disabled storage may hide one, since that ends its errors.
+    """
     state = next((one for one in or_none(lambda: pve.storages(vm.node)) or () if one.name == storage), None)
-    if state is None or state.is_active or not state.is_enabled:
+    if state is None or state.is_active:
         return None
 
-    what = f"{_name_disks(drives, storage)}, which is unavailable"
+    condition = "unavailable"
+    if is_storage_of_other_hosts(error):
+        condition = "limited to other hosts"
+        cure = f"Add {vm.node} to the nodes of storage {storage} under Datacenter > Storage."
+    elif not state.is_enabled:
+        condition = "disabled"
+        cure = run_hint(f"To enable the storage, run on {vm.node}:", join(["pvesm", "set", storage, "--disable", "0"]))
+    elif state.is_shared:
+        cure = f"Check the server that provides storage {storage}, and its network."
+    else:
+        cure = f"Bring storage {storage} back on {vm.node}: check the cable of its drive, and mount or unlock it."
+
     if state.is_shared:  # a NAS often comes up long after its hosts
-        cure = join_hints(
-            f"Check the server that provides storage {storage}, and its network.",
-            "If that storage is gone for good, remove it under Datacenter > Storage, and look again.",
-        )
-        return LostDisks(Problem(what, "", cure))
-    cure = f"Bring storage {storage} back on {vm.node}: check the cable of its drive, and mount or unlock it."
-    return LostDisks(Problem(what, "", cure), tuple(drives))
+        removal = "If that storage is gone for good, remove it under Datacenter > Storage, and look again."
+        cure = join_hints(cure, removal)
+    problem = Problem(f"{_name_disks(drives, storage)}, which is {condition}", "", cure)
+    return LostDisks(problem, () if state.is_shared else tuple(drives), is_storage_disabled=not state.is_enabled)
 
 
 def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
@@ -106,13 +141,7 @@ def find_missing_storage(pve: Proxmox, vm: VmFacts) -> Problem | None:
     if missing is None:
         return None
 
-    loss = _examine_removal(pve, vm, missing)
-    if not loss.drives:
-        return loss.problem
-    last_resort = (
-        f"If it is gone for good, copy what you need out of the VM, shut it down on {vm.node}, and look again."
-    )
-    return loss.problem._replace(cure=join_hints(loss.problem.cure, last_resort))
+    return _advise_while_running(vm, _examine_removal(pve, vm, missing))
 
 
 def _examine_removal(pve: Proxmox, vm: VmFacts, missing: str) -> LostDisks:
