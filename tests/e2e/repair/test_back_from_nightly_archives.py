@@ -8,7 +8,7 @@ from crash.owner import Owner, list_steps
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.nights import begin_night, is_locked, pass_nights
 from support.scenarios.one_disk import PHOTO, SERVER, with_photo
-from support.scenarios.world import all_ready, vm_on
+from support.scenarios.world import all_ready, nodes_with_running_vm, vm_on
 
 pytestmark = with_sparse_polling
 
@@ -76,6 +76,24 @@ def test_printed_steps_bring_the_photo_back_and_offer_no_deletion(lab, backed_up
     lab.power_off(VMID)
     home.tick(8, every=4)
     assert lab.snapshot()["vms"][VMID]["status"] == "running"
+
+
+def test_schedule_replaces_a_vm_whose_photo_has_a_copy_only_after_delete_vm(lab, backed_up):
+    home = backed_up()
+    home.must()
+    home.taken()
+    LOSSES["deleted VM"](home)
+    home.tick(60, every=20)
+
+    assert "pve2" not in nodes_with_running_vm(lab)
+    assert f"Proxmox has a backup of {NAME}" in " ".join(message.text for message in home.taken())
+
+    home.must("run", NAME)
+    home.tick()
+    home.must("delete-vm", NAME, "--yes", "--allow-data-loss", NAME)
+    home.tick(60, every=20)
+
+    assert "pve2" in nodes_with_running_vm(lab)
 
 
 def test_only_server_comes_back_with_its_photo_after_k3s_was_uninstalled(lab, backed_up):

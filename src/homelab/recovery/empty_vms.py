@@ -1,0 +1,51 @@
+"""Keeps the schedule from starting apps on empty volumes while their data can still come back. Read-only."""
+
+from homelab.context import Context
+from homelab.errors import Failed, Problem, join_hints, run_hint
+from homelab.k3s_manager import K3sManager
+from homelab.model import Action, Facts, NodePlan, Plan
+from homelab.recovery import deleted_vms
+from homelab.runtime.invocation import command
+from homelab.runtime.shared_reads import SharedReads
+from homelab.volume_backups.reader import ArchiveReader, DataReader
+
+
+def hold_back(context: Context, k3s: K3sManager, plan: Plan) -> Plan:
+    """Return the plan of a scheduled run without the new VMs that would replace one whose data may have a copy."""
+    if not context.config.request.is_unattended:
+        return plan
+
+    reader = DataReader(ArchiveReader(context, SharedReads()), k3s, Facts(plan.all_facts, plan.k3s))
+    nodes = (_leave_to_owner(node) if _may_get_data_back(reader, node) else node for node in plan.nodes)
+    return plan._replace(nodes=tuple(nodes))
+
+
+def _may_get_data_back(reader: DataReader, node_plan: NodePlan) -> bool:
+    name = node_plan.config.vm_name
+    if node_plan.action is not Action.CREATE or node_plan.facts.past.replacing:
+        return False
+    if reader.facts.k3s.node(name) is None:  # the block is new, or `delete-vm` has given up its VM on any computer
+        return False
+    if not _may_have_had_data(reader, name):
+        return False
+
+    # A VM that this machine has never seen cannot be searched for, and may have a copy too.
+    return all(deleted.copies.may_exist for deleted in deleted_vms.find(reader.context, [node_plan.facts]))
+
+
+def _may_have_had_data(reader: DataReader, name: str) -> bool:
+    """Return whether apps had volumes or host paths on this node. A storage system rebuilds its replicas itself."""
+    try:
+        return any(not item.is_replica for item in reader.list_on_node(name))
+    except Failed:
+        return True
+
+
+def _leave_to_owner(node_plan: NodePlan) -> NodePlan:
+    name = node_plan.config.vm_name
+    why = "scheduled runs do not replace it, because its apps would start without their data"
+    cure = join_hints(
+        run_hint("To see how to bring it back, run:", command("status")),
+        run_hint("To do without that data and create an empty VM instead, run:", command("run", name)),
+    )
+    return NodePlan(node_plan.facts, Action.NOTHING, why, Problem(f"VM {name} is missing", why, cure))
