@@ -16,6 +16,7 @@ from homelab.model.health import Health, HealthFinding, HealthKind
 from homelab.planning.advice.k3s_log import suggest_log
 from homelab.planning.servers.virtual_ip import VirtualIpPlan
 from homelab.report import Report
+from homelab.runtime.invocation import command
 from homelab.vm_manager.virtual_ip.summary import VirtualIpStatus
 from unit.builders import NOW, k3s_cluster, k3s_node, vm
 
@@ -132,6 +133,15 @@ def test_details_have_whatever_has_left_the_screen(show, causes):
     expected += ["journalctl", "Or restore it."] if causes else []
     assert [words for words in expected if words not in screen] == []
     assert "--details" not in screen
+
+
+@pytest.mark.parametrize("shows_details", [False, True])
+def test_warning_points_to_the_details_unless_they_are_shown(show, shows_details):
+    cure = join_hints("Add a disk.", run_hint("To see how to add a job, run:", command("status --details")))
+
+    screen = show(warnings=(Problem("there is no backup", "", cure),), shows_details=shows_details)
+
+    assert ("Add a disk." in screen, "status --details" in screen) == (True, not shows_details)
 
 
 @pytest.mark.parametrize(
