@@ -105,3 +105,24 @@ def test_vm_that_was_paused_by_the_loss_of_its_storage_is_not_told_to_free_space
 
     assert "Check the server that provides storage nas" in status
     assert "qm resume" not in status
+
+
+def test_drive_that_dies_under_a_running_vm_is_named_and_so_are_its_disks_when_it_returns(lab, home):
+    lab.shell("pve3", SSD)
+    move_disks(lab, "pve3", "ssd")
+    home.must()
+    home.tick()
+    home.taken()
+    lab.shell(AGENT, "systemctl stop k3s-agent")
+    lab.look(lambda state: state.missing_drives.add(("pve3", "ssd")))  # QEMU, its agent and sshd keep running
+    home.tick(20, every=10)
+
+    status = home.laptop("status").out
+    for text in (read_alerts(home), status):
+        assert "on storage ssd, which is unavailable" in " ".join(text.split())
+
+    paste(home, list_commands(status))
+    assert all_ready(lab)
+
+    lab.look(lambda state: state.missing_drives.clear())
+    assert f"storage ssd has disks with the VMID of {AGENT}" in home.laptop("status").text
