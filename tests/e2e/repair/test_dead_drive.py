@@ -114,7 +114,7 @@ def test_drive_that_dies_under_a_running_vm_is_named_and_so_are_its_disks_when_i
     home.tick()
     home.taken()
     lab.shell(AGENT, "systemctl stop k3s-agent")
-    lab.look(lambda state: state.missing_drives.add(("pve3", "ssd")))  # QEMU, its agent and sshd keep running
+    lab.fault("drive-dies", node="pve3", storage="ssd", running=1)
     home.tick(20, every=10)
 
     status = home.laptop("status").out
@@ -124,5 +124,5 @@ def test_drive_that_dies_under_a_running_vm_is_named_and_so_are_its_disks_when_i
     paste(home, list_commands(status))
     assert all_ready(lab)
 
-    lab.look(lambda state: state.missing_drives.clear())
+    lab.clear_faults()
     assert f"storage ssd has disks with the VMID of {AGENT}" in home.laptop("status").text
