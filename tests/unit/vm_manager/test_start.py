@@ -70,7 +70,8 @@ def test_start_that_would_wait_for_missing_disks_is_not_repeated(is_storage_acti
     with pytest.raises(NodeFailed) as failure:
         starter.start(STOPPED._replace(facts=facts))
 
-    assert (failure.value.why, failure.value.cure) == ("it lacks its disks; timeout", "Mount them.")
+    why = "it lacks its disks; timeout" if is_storage_active else "it lacks its disks"
+    assert (failure.value.why, failure.value.cure) == (why, "Mount them.")
     assert starter.pve.start_vm.called is is_tried
 
 
