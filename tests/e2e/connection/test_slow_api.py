@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import errno
 import socket
+import threading
 import time
 from collections.abc import Callable
 
@@ -69,18 +69,19 @@ def test_api_is_used_even_if_its_first_connection_drops_during_discovery(
     lab: Lab, homelab: Homelab, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lab.reset("healthy")
-    begin, lost = socket.socket.connect_ex, [(lab.network.node(2), int(lab.env["PROXMOX_PORT"]))]
+    connect, lost = socket.create_connection, [(lab.network.node(2), int(lab.env["PROXMOX_PORT"]))]
+    is_run_over = threading.Event()
 
-    def begin_or_lose(attempt, place):
+    def connect_or_lose(place, timeout, *arguments, **options):
         if place not in lost:
-            return begin(attempt, place)
+            return connect(place, timeout, *arguments, **options)
         lost.clear()
-        attempt.bind(("127.0.0.1", 0))
-        attempt.listen()  # so that it never becomes writable
-        return errno.EINPROGRESS
+        is_run_over.wait(timeout)
+        raise TimeoutError("timed out")
 
-    monkeypatch.setattr(socket.socket, "connect_ex", begin_or_lose)
+    monkeypatch.setattr(socket, "create_connection", connect_or_lose)
 
     run = homelab()
+    is_run_over.set()
 
     assert (run.exit_code, lost, "CLI fallback" in run.text) == (0, [], False), run.text

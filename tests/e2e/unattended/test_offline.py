@@ -20,20 +20,14 @@ def unplug(lab, shared_clock, monkeypatch):
     lab.reset("healthy")
     state = {"number": 0, "until": 0.0}
 
-    def failing(name):
-        real = getattr(socket.socket, name)
+    real_connect = socket.socket.connect
 
-        def connect(self, address):
-            if shared_clock.now() >= state["until"]:
-                return real(self, address)
-            if name == "connect_ex":
-                return state["number"]
-            raise OSError(state["number"], os.strerror(state["number"]))
+    def connect(self, address):
+        if shared_clock.now() >= state["until"]:
+            return real_connect(self, address)
+        raise OSError(state["number"], os.strerror(state["number"]))
 
-        return connect
-
-    for name in ("connect", "connect_ex"):
-        monkeypatch.setattr(socket.socket, name, failing(name))
+    monkeypatch.setattr(socket.socket, "connect", connect)
     return lambda seconds, number=errno.ENETUNREACH: state.update(number=number, until=shared_clock.now() + seconds)
 
 
