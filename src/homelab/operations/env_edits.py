@@ -9,6 +9,7 @@ from homelab.context import Context
 from homelab.context.prompts import Prompter
 from homelab.errors import NodeFailed, run_hint
 from homelab.model.settings import Config
+from homelab.runtime.decoding import NOT_UTF_8
 from homelab.state.vm_notes import format_time
 
 
@@ -30,7 +31,7 @@ def write(context: Context, edits: Mapping[str, str], manual_hint: str = "Set th
     try:
         return writer.set_keys(file, edits, format_time(context.clock.now()).replace(":", "-"))
     except (OSError, UnicodeDecodeError) as error:
-        why = (error.strerror if isinstance(error, OSError) else None) or "it is not a text file"
+        why = (error.strerror if isinstance(error, OSError) else None) or f"it {NOT_UTF_8}"
         raise NodeFailed(f"cannot write {file}", why, cure) from error
 
 

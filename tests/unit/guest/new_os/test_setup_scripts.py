@@ -43,12 +43,13 @@ def test_other_bytes_are_not_changed(data: bytes) -> None:
         (b"\x7fELF\x02\x01\x01\0\0", "binary"),
         (SCRIPT.encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         (SCRIPT.encode("utf-32"), "UTF-32"),
+        (SCRIPT.encode("utf-16") + b"reboot \n", "in two encodings"),
         (b"\xff\xfea\0\0\x01", "binary"),
         (b"#cloud-config\npackages: [htop]\n", "cloud-init"),
         (b" \r\n", "empty"),
         (b"#" * (MAX_BYTES + 1), "larger than 1 MiB"),
     ],
-    ids=["binary", "utf-16-without-bom", "utf-32", "bom-and-binary", "cloud-config", "empty", "large"],
+    ids=["binary", "utf-16-without-bom", "utf-32", "appended", "bom-and-binary", "cloud-config", "empty", "large"],
 )
 def test_file_that_is_not_a_script_is_rejected_with_the_reason(data: bytes, reason: str, tmp_path: Path) -> None:
     (tmp_path / "setup.sh").write_bytes(data)
