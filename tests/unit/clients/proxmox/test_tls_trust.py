@@ -31,6 +31,29 @@ def test_a_bundle_that_was_replaced_is_read_again(tmp_path: Path) -> None:
     assert after != before
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+def test_bundle_that_was_saved_on_windows_trusts_only_its_own_authority(tmp_path: Path, encoding: str) -> None:
+    pem = cluster_authority().certificate_pem.decode()
+    bundle = tmp_path / "pve-root-ca.pem"
+    bundle.write_text(f"# Küche\n{pem}", encoding=encoding, newline="\r\n")
+
+    assert ca_context(bundle).get_ca_certs(binary_form=True) == [ssl.PEM_cert_to_DER_cert(pem)]
+
+
+@pytest.mark.parametrize(
+    ("content", "why"),
+    [(b"", "it is empty"), (b"\xff\xfe", "it is empty"), (b"# soon\n", "no start line"), (b"\0\0", "not UTF-8")],
+)
+def test_bundle_that_has_lost_its_certificates_does_not_fall_back_to_the_public_cas(
+    tmp_path: Path, content: bytes, why: str
+) -> None:
+    bundle = tmp_path / "pve-root-ca.pem"
+    bundle.write_bytes(content)
+
+    with pytest.raises(OSError, match=why):
+        ca_context(bundle)
+
+
 def test_bundle_is_exempt_from_strict_x509_checks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     plain = ssl.create_default_context
 
