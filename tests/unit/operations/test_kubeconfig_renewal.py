@@ -142,3 +142,16 @@ def test_other_entries_of_a_merged_file_stay(laptop):
     after = yaml.safe_load(laptop.path.read_text())
     assert after["users"].pop() != before["users"].pop()
     assert after == before
+
+
+@pytest.mark.parametrize(("days", "warnings"), [(300, 0), (10, 1)])
+def test_unreadable_file_gets_a_warning_only_when_another_one_is_renewed(laptop, days, warnings):
+    laptop.write(days)
+    broken = laptop.path.parent / ".kube/config"
+    broken.parent.mkdir()
+    broken.write_text("users: [")
+
+    laptop.run()
+
+    said = [call.args[0].what for call in laptop.context.report.problem.call_args_list]
+    assert said == [f"{broken} cannot be renewed"] * warnings
