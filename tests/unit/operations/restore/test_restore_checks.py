@@ -123,8 +123,15 @@ def test_plan_says_that_a_vm_backup_may_exist_if_the_storages_cannot_be_listed(c
             inventory(node_facts(Verdict.STOPPED, with_notes(vm(**STOPPED), cluster_ca_hash="f" * 12))),
             "but the cluster of VM",
         ),
+        (
+            inventory(
+                node_facts(Verdict.STOPPED, with_notes(vm(**STOPPED), cluster_ca_hash="f" * 12)),
+                known=inventory().cluster,
+            ),
+            "but the cluster of VM",
+        ),
     ],
-    ids=["names", "remembered-cluster", "cluster-of-a-vm"],
+    ids=["names", "remembered-cluster", "cluster-of-a-vm", "cluster-of-a-vm-beside-the-remembered-one"],
 )
 def test_backup_of_another_setup_is_refused(found, why):
     (problem,) = find_blockers(found, CONFIG)
