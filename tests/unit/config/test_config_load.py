@@ -229,6 +229,7 @@ def test_key_that_looks_like_a_typo_is_a_warning_and_others_are_ignored(project:
     ("line", "meant"),
     [
         *(("STOPED_VM=keep", "STOPPED_VM"), ("MAX_REPLACEMENT=0", "MAX_REPLACEMENTS")),
+        ("VOLUME_BACKUP=off", "VOLUME_BACKUPS"),
         *(("NODE_ENABLE_1=0", "NODE_ENABLED_1"), ("CPU_RATO_1=0.8", "CPU_RATIO_1")),
     ],
 )
