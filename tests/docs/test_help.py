@@ -103,7 +103,7 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
         ("wsl", "schedule --on pve1"),
         ("first month", "schedule --on pve1"),
         ("update kubernetes", "homelab upgrade --to"),
-        ("release notes", "From older versions"),
+        ("release notes", "Protect your data and secrets"),
         ("I have only one host", "--vms-per-node 3"),
         ("kubectl over a VPN says x509", "--tls-san ADDRESS"),
         ("VM is locked after a backup", "qm unlock VMID"),
