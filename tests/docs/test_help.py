@@ -63,7 +63,7 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
         ("How do I pass a GPU through?", "Resource Mappings"),
         ("coral", "--usb0 host=2-1"),
         ("extra disk", "mkfs.ext4"),
-        ("disk", "`shared=1`"),
+        ("disk", "Move Storage"),
         ("phone", "https://ntfy.sh/TOPIC"),
         ("hung", "homelab restart NAME"),
         ("All my servers were rolled back; what now?", "--from-server"),
@@ -155,6 +155,13 @@ def test_questions_that_the_manual_quotes_get_the_right_answer_first(show):
         ("what is the console password", "Log in to a VM"),
         ("replace traefik", "Customize or replace Traefik"),
         ("does ubuntu patch itself", "Update Ubuntu"),
+        ("how do I back up a database", "Back up an app's database"),
+        ("backup postgres", "Back up an app's database"),
+        ("how much disk does a volume use", "See a volume's disk use"),
+        ("pvc disk usage", "See a volume's disk use"),
+        ("move an app with its volume to another node", "Move an app with its volume"),
+        ("pause repairs while I am on holiday", "Pause repairs for a holiday"),
+        ("I am going on vacation", "Pause repairs for a holiday"),
     ],
 )
 def test_question_in_an_owners_words_finds_its_section_first(show, question, title):
