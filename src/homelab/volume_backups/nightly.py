@@ -52,8 +52,7 @@ def _may_start(context: Context, plan: Plan) -> bool:
 
 
 def _list_due(context: Context, plan: Plan) -> list[NodeFacts]:
-    now = context.clock.now()
-    is_night = minute_of_day(now) in NIGHT_MINUTES
+    is_night = minute_of_day(context.clock.now()) in NIGHT_MINUTES
     due = []
     for node in plan.all_facts:
         if not (node.vm and node.config.is_enabled) or planner.find_opt_out(context.config, node.config):
@@ -62,7 +61,8 @@ def _list_due(context: Context, plan: Plan) -> list[NodeFacts]:
         turn = records.find_last_turn(context.journal, node.config.vm_name)
         wait_s = _choose_wait_s(turn) if is_night else OVERDUE_S
         is_ready = node.vm.is_running and not node.vm.status.lock and plan.k3s.has_ready(node.vm)
-        if is_ready and not 0 <= now - turn.at < wait_s:
+        waited_s = context.clock.now() - turn.at  # negative if the clock was set back
+        if is_ready and not 0 <= waited_s < wait_s:
             due.append((turn.at, node))
     return [node for _, node in sorted(due, key=lambda pair: pair[0])]
 

@@ -1,6 +1,7 @@
 """Which VM the schedule backs up, when, and where to."""
 
 import re
+from itertools import count
 
 import pytest
 
@@ -257,6 +258,14 @@ def test_backup_gets_room_for_more_than_the_last_archive_if_that_was_larger_than
 
     assert home.take_turn()
     assert home.deleted_days == deleted_days
+
+
+def test_vm_that_is_first_seen_by_day_waits_for_the_night_although_the_clock_runs(tmp_path, monkeypatch):
+    home = BackupHome(tmp_path, day=NOON)
+    times = count(home.clock.now())
+    monkeypatch.setattr(type(home.clock), "now", lambda _: next(times))
+
+    assert home.take_turn() == ""
 
 
 def test_next_place_gets_its_turn_after_two_failures_and_the_best_again_after_a_success(tmp_path):
