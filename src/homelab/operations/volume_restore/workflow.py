@@ -158,7 +158,7 @@ def _replace(survey: Survey, live: LiveDirectory, found: Found) -> None:
     volume_swaps.record_end(context.journal, volume.claim)
 
     try:
-        with report.phase("Restarting the app", f"Restored {volume.claim}", is_result=True), report.at_work():
+        with report.phase("Waiting for the pods", f"Restored {volume.claim}", is_result=True), report.at_work():
             swap.wait_for_successors(context, survey.k3s, volume.claim, deleted)
     finally:
         if aside:
