@@ -70,7 +70,7 @@ def test_cordon_that_k3s_can_no_longer_show_holds_back_every_hung_vm_for_a_day(l
 
     assert list_switched_off(lab) == []
     assert "was cordoned when k3s last answered" in held.text
-    assert "someone may be at work on that VM" in held.text
+    assert "someone may be at work on that VM: its k3s node was cordoned" in held.text
     run_later(2 * 60)
     assert 101 in list_switched_off(lab)
 
@@ -94,3 +94,19 @@ def test_owner_decides_about_several_systems_that_a_restart_has_not_cured(lab, h
 
     advice = first.err[first.err.rindex("error:") :]
     assert ("rebuild k3s-vm-pve2" in advice, "undo" in advice) == (True, False), advice
+
+
+@with_sparse_polling
+def test_old_members_stay_down_during_a_reset_of_etcd_and_when_the_survivor_hangs(lab, run_later):
+    hang_two(lab)
+    run_later(2)
+    lab.shell("k3s-vm-pve1", "systemctl stop k3s; sed -i '/^server:/d' /etc/rancher/k3s/config.yaml")
+    lab.shell("k3s-vm-pve1", "k3s server --cluster-reset")
+
+    assert "may have reset etcd" in run_later(30).text
+
+    lab.fault("panic", machine="k3s-vm-pve1")
+    run_later(2)
+    run_later(30)
+
+    assert list_switched_off(lab) == [100]

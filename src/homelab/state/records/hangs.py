@@ -12,6 +12,8 @@ HANG_SEEN = "hang-seen"
 HANG_ENDED = "hang-ended"
 HANG_RESTART = "hang-restart"
 HANG_CURED = "hang-cured"
+RESET_SEEN = "etcd-reset-seen"
+RESET_ENDED = "etcd-reset-ended"
 FREEZE_SEEN = "freeze-seen"
 FREEZE_ENDED = "freeze-ended"
 AGENT_REFRESH_S = 7 * DAY_S
@@ -29,6 +31,8 @@ class HangHistory(NamedTuple):
     """The time since a run first found it hung."""
     since_restart_s: float | None = None
     """The time since a scheduled run last restarted it."""
+    may_be_left_out: bool = False
+    """During its present boot, a run has seen a sign that etcd was reset without it."""
 
 
 class RepeatedHangs(NamedTuple):
@@ -46,7 +50,9 @@ def read_history(journal: Journal, vm: VmFacts) -> HangHistory:
     if since_restart_s is not None and vm.status.uptime_s > since_restart_s + UPTIME_TOLERANCE_S:
         since_restart_s = None
     hung_for_s = _find_age_s(journal, vm, HANG_SEEN, HANG_ENDED) or 0
-    return HangHistory(_has_agent(journal, vm), hung_for_s, since_restart_s)
+    reset_age_s = _find_age_s(journal, vm, RESET_SEEN, RESET_ENDED)
+    may_be_left_out = reset_age_s is not None and reset_age_s <= vm.status.uptime_s + UPTIME_TOLERANCE_S
+    return HangHistory(_has_agent(journal, vm), hung_for_s, since_restart_s, may_be_left_out)
 
 
 def _has_agent(journal: Journal, vm: VmFacts) -> bool:
@@ -75,6 +81,11 @@ def record_state(journal: Journal, vm: VmFacts, *, is_hung: bool) -> None:
     _record_period(journal, vm, HANG_SEEN, HANG_ENDED, is_present=is_hung)
 
 
+def record_etcd_reset(journal: Journal, vm: VmFacts, *, is_left_out: bool) -> None:
+    """Record whether etcd may have been reset without this server, for the runs that cannot ask k3s."""
+    _record_period(journal, vm, RESET_SEEN, RESET_ENDED, is_present=is_left_out)
+
+
 def record_freeze(journal: Journal, vm: VmFacts, *, is_frozen: bool) -> float:
     """Record when a freeze begins or ends, and return for how many seconds it has lasted."""
     _record_period(journal, vm, FREEZE_SEEN, FREEZE_ENDED, is_present=is_frozen)
@@ -82,7 +93,7 @@ def record_freeze(journal: Journal, vm: VmFacts, *, is_frozen: bool) -> float:
 
 
 def _record_period(journal: Journal, vm: VmFacts, seen: str, ended: str, *, is_present: bool) -> None:
-    """Write the entry `seen` when a hang or freeze begins, and the entry `ended` when it is over."""
+    """Write the entry `seen` when a condition begins, and the entry `ended` when it is over."""
     age_s = _find_age_s(journal, vm, seen, ended)
     # An entry from before the VM's start is about an earlier period. One from the future means that the clock was set.
     is_recorded = age_s is not None and 0 <= age_s <= vm.status.uptime_s

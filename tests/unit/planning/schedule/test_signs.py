@@ -159,6 +159,15 @@ def test_reason_against_a_reset_names_the_sign(activity, words):
     assert words in find_reason_to_leave_alone(ScheduledStep.RESET, activity, scheduled()).why
 
 
+@pytest.mark.parametrize(("is_starved", "sign"), [(False, Sign.CORDON), (True, None)])
+def test_remembered_cordon_does_not_protect_a_vm_that_is_out_of_memory(is_starved, sign):
+    node = RUNNING._replace(past=past(was_cordoned=True), is_starved=is_starved)
+    down = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"))
+
+    assert find_sign(ScheduledStep.RESET, VmActivity(node, down)) is sign
+    assert find_sign(ScheduledStep.RESET, VmActivity(node, CORDONED)) is Sign.CORDON
+
+
 def test_remembered_cordon_counts_only_while_k3s_is_down_and_its_reason_needs_no_kubectl():
     node = stopped(past=past(was_cordoned=True))
     down = K3sFacts(is_wanted=True, problem=Problem("cannot query k3s"))

@@ -64,3 +64,13 @@ def test_vm_keeps_hanging_from_its_second_restart_in_a_day_until_a_day_without_o
         clock.advance(hours * 3600)
 
     assert hangs.find_repeated_hangs(journal, node) == ((count, True) if count else None)
+
+
+@pytest.mark.parametrize(("uptime_s", "is_left_out"), [(86_400, True), (600, False)], ids=["same boot", "later boot"])
+def test_reset_of_etcd_counts_only_for_the_boot_in_which_it_was_seen(uptime_s, is_left_out):
+    clock = SteppingClock()
+    journal = Journal(Path("no-journal.jsonl"), clock, is_read_only=True)
+    hangs.record_etcd_reset(journal, vm(), is_left_out=True)
+    clock.advance(3_600)
+
+    assert hangs.read_history(journal, vm(uptime_s=uptime_s)).may_be_left_out is is_left_out
