@@ -12,7 +12,7 @@ from homelab.runtime import private_files
 from homelab.state.files import UNREADABLE, read_json, short_hash, write_json
 from homelab.state.legacy.notified import drop_script_output, migrate_shared_file
 
-OPTIONAL_KEYS = ("unsent_headline", "alert", "alerted_at", "edited_at", "findings")
+OPTIONAL_KEYS = ("unsent_headline", "alert", "alerted_at", "edited_at", "findings", "fault")
 """They are written only while they have a value, because versions up to 1.13 ignore a file that has one."""
 REFUSED = "refused"
 """The event of the stamp that says when a target last refused a message."""
@@ -40,6 +40,8 @@ class NotificationState(NamedTuple):
     """When a run found an unapplied edit of `.env` that has yet to be mentioned, or 0."""
     findings: Mapping[str, int] = MappingProxyType({})
     """The Unix day on which each open finding was last found, by `kind`, `kind:label` or `kind::warning`."""
+    fault: str = ""
+    """The headline of the latest open alert that is about more than a precaution."""
 
 
 class Stamp:
@@ -122,6 +124,7 @@ def _to_json(state: NotificationState) -> dict[str, object]:
         "alerted_at": state.alerted_at,
         "edited_at": state.edited_at,
         "findings": dict(state.findings),
+        "fault": state.fault,
     }
 
 
@@ -142,6 +145,7 @@ def _from_json(document: Any) -> NotificationState:
         alerted_at=fields["alerted_at"],
         edited_at=fields["edited_at"],
         findings={kind: int(day) for kind, day in fields["findings"].items()},
+        fault=fields["fault"],
     )
 
 
