@@ -112,3 +112,8 @@ def test_installation_does_not_advise_the_command_that_is_running():
 
     assert ["--on pve1" in warning.cure for warning in warnings] == [False, False]
     assert "--on pve1" in placement.check_backup_dir(settings, "pve1").cure
+
+
+@pytest.mark.parametrize(("reached", "host"), [(["pve2", "pve3"], "pve2"), (["pve3"], "pve3"), ([], "pve1")])
+def test_host_that_the_command_could_not_reach_is_suggested_last(reached, host):
+    assert suggest_schedule_host(config(ONE, TWO, THREE), servers_on(1, 2, 3), reached) == host
