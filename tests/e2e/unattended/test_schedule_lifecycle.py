@@ -93,3 +93,22 @@ def test_schedule_that_missed_a_deletion_does_not_create_the_vm_again(lab, quick
     home.must()
     assert [run.exit_code for run in home.tick()] == [0]
     assert NAME not in list_vms(lab)
+
+
+def test_env_that_does_not_name_the_schedule_gets_no_second_one(lab, quick_start):
+    home = quick_start(on="pve2", BACKUP_DIR="off")
+    own_crontab = home.folder / "crontab"
+    home.set(SCHEDULE_ON=None, SCHEDULE_PUBKEY=None)
+
+    home.must("schedule")
+
+    assert (home.settings["SCHEDULE_ON"], own_crontab.exists()) == ("pve2", False)
+    home.set(SCHEDULE_ON=None, SCHEDULE_PUBKEY=None)
+    lab.shell("pve1", f"sed -E -i --follow-symlinks /homelab-schedule/d {HOST_KEYS}")
+
+    refused = home.laptop("schedule")
+
+    assert (refused.exit_code, own_crontab.exists()) == (2, False), "a token's comment alone earns no trust"
+    home.must(*home.hints(refused.err)[-1])
+    assert "--cron" in own_crontab.read_text()
+    assert "--cron" not in (home.machines["pve2"].folder / "crontab").read_text()

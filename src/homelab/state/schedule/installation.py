@@ -19,7 +19,7 @@ class Receipt(NamedTuple):
     """What the schedule has received from the owner's computer."""
 
     sender: str = ""
-    """Identifies the computer and the `.env` that last changed the settings."""
+    """Identifies the computer and the `.env` that last changed the settings, or ran `homelab schedule`."""
     settings_digest: str = ""
     knowledge_digest: str = ""
     """Covers the trusted host keys and certificates, the abandoned VMs, and `replaced_at`."""
