@@ -267,7 +267,18 @@ class Life:
         errors = self._list_errors() if self.home.is_scheduler_up() else []
         if untold := self.oracle.phone.list_untold(errors, self.stage.arena.clock.now()):
             raise Failure("stale all-clear", f"the newest message says healthy again, but for 20 minutes {untold[0]}")
+        if self.home.is_scheduler_up():
+            self._check_outage_is_told()
         return said
+
+    def _check_outage_is_told(self) -> None:
+        """The owner hears of an outage that they have not caused with `stop`, and of its end."""
+        is_down = not (self.lab.vitals().has_quorum or self._parked)
+        is_whole = self.home.is_everything_working() and not self._full_disks
+        self.stage.events["scheduled run during an outage"] += is_down
+        now = self.stage.arena.clock.now()
+        if untold := self.oracle.phone.judge_outage(is_down=is_down, is_whole=is_whole, now=now):
+            raise Failure("untold outage", untold)
 
     def _list_errors(self) -> list[str]:
         """Return what is wrong in the emulator, as far as every scheduled run checks it."""
