@@ -44,6 +44,7 @@ def resume(cluster, state_dir, server, *, is_dry_run=False):
     """Return the context of a creation that was interrupted after its first server had started."""
     context = cluster.open_context(state_dir, is_dry_run=is_dry_run, existing_servers=())
     context.journal.note(journal.BOOTSTRAPPING, uuid=server.uuid)
+    context.pve.list_usable_hosts.return_value = []
     ClusterStore(state_dir).keep(KnownCluster(ca.cluster_ids(CA), (server,), "uid"))
     cluster.server.answers["k3s.yaml"] = done(stderr="cat: k3s.yaml: Input/output error", exit_code=1)
     return context
