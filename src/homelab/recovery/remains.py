@@ -7,7 +7,7 @@ from homelab.context import Context
 from homelab.errors import Failed
 from homelab.k3s_manager.backup import catalog
 from homelab.k3s_manager.backup.retention import BackupFile
-from homelab.model import NodeFacts, Plan, VmRow
+from homelab.model import K3sFacts, NodeFacts, Plan, VmRow
 from homelab.model.settings import NodeConfig
 from homelab.recovery import deleted_vms, missing_machines, surviving_copies
 from homelab.recovery.dead_host_steps import CopyRecovery, has_etcd_peers
@@ -34,6 +34,7 @@ class Remains(NamedTuple):
     backup: BackupFile | None
     backup_uncertainty: str
     """Why a backup, or a newer one, may exist although it was not found."""
+    k3s: K3sFacts
 
     @property
     def lost_hosts(self) -> list[str]:
@@ -91,7 +92,7 @@ def search(context: Context, plan: Plan) -> Remains | None:
     }
     backup, uncertainty = catalog.find_restorable(context, machines.cluster) if loss.is_cluster_lost else (None, "")
     loss = loss._replace(copies=(*possible, *sources), backup_at=backup.created_at if backup else None)
-    return Remains(loss, machines, nodes, blocks, sources, deleted, movable, backup, uncertainty)
+    return Remains(loss, machines, nodes, blocks, sources, deleted, movable, backup, uncertainty, plan.k3s)
 
 
 def _list_copies_of_emptied(node: NodeFacts, recovery: CopyRecovery) -> SurvivingCopies:

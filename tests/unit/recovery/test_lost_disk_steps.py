@@ -6,15 +6,17 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.clients.proxmox.backups import LastBackup
+from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import Problem
-from homelab.model import Verdict
+from homelab.model import NodeFacts, Verdict, VolumeRow
 from homelab.model.facts import LostDisks
 from homelab.planning.specification.data_disk import OPTIONS
-from homelab.recovery import surviving_copies
-from homelab.recovery.lost_disk_steps import describe_start, list_first_steps
+from homelab.recovery import lost_disk_steps, surviving_copies
+from homelab.recovery.lost_disk_steps import list_first_steps, list_node_removal, list_starts
 from homelab.recovery.ranking import Way
+from homelab.recovery.replacement_blocks import find_other_storage
 from homelab.recovery.surviving_copies import CopyKind, VmCopy
-from unit.builders import STORAGE, node_config, node_facts, vm
+from unit.builders import STORAGE, k3s_cluster, k3s_node, node_config, node_facts, vm
 from unit.contexts import context
 
 DRIVES = {
@@ -35,7 +37,7 @@ def list_steps(slots, *, copy=None, then=Way.EMPTY_VM, status="stopped", storage
     pve = Mock(
         **{"storages.return_value": [STORAGE._replace(name=storage, **state)], "ssh_command.return_value": "ssh"}
     )
-    return "\n".join([*list_first_steps(context(pve), node, copy, then), describe_start(node)])
+    return "\n".join([*list_first_steps(context(pve), node, copy, then), *list_starts([node])])
 
 
 @pytest.mark.parametrize(
@@ -65,6 +67,48 @@ def test_lost_disk_decides_the_steps(slots, situation, expected):
 @pytest.mark.parametrize("is_active", [False, True])
 def test_host_without_another_storage_first_needs_a_new_drive(is_active):
     assert ("create storage local-zfs" in list_steps(ALL, is_active=is_active)) is not is_active
+
+
+def test_vm_whose_disks_are_intact_is_shut_down_and_not_stopped():
+    node = Mock(NodeFacts, lost_drives=(), is_uninstalled=True, found=vm(DRIVES), config=node_config())
+    pve = Mock(**{"storages.return_value": [STORAGE], "ssh_command.return_value": "ssh"})
+
+    steps = "\n".join(list_first_steps(context(pve), node, BACKUP, Way.EMPTY_VM))
+
+    assert STEP.findall(steps)[0] == "qm shutdown 107"
+
+
+@pytest.mark.parametrize(
+    ("volumes", "expected"),
+    [
+        pytest.param([], "local-zfs", id="empty"),
+        pytest.param(["fast:107/vm-107-cloudinit.qcow2"], "local-zfs", id="a failed start has left a cloud-init drive"),
+        pytest.param(["fast:108/vm-108-disk-0.qcow2"], "", id="in use"),
+    ],
+)
+def test_folder_on_the_boot_disk_is_chosen_only_if_it_has_disks(volumes, expected):
+    folders = [STORAGE._replace(name=name, kind="dir") for name in ("local", "fast")]
+    pve = Mock(Proxmox)
+    pve.storages.return_value = [folders[0]._replace(content=frozenset({"iso"})), folders[1], STORAGE]
+    pve.storage_content.return_value = [Mock(VolumeRow, volume=volume) for volume in volumes]
+
+    assert find_other_storage(context(pve), "pve1", "fast") == expected
+
+
+@pytest.mark.parametrize(
+    ("is_own", "is_known", "is_removed"),
+    [
+        pytest.param(True, False, True, id="adopted"),
+        pytest.param(True, True, False, id="a run replaces it and keeps its labels"),
+        pytest.param(False, False, False, id="another machine has the name"),
+    ],
+)
+def test_old_node_is_removed_by_a_step_only_if_a_run_would_refuse_it(monkeypatch, is_own, is_known, is_removed):
+    monkeypatch.setattr(lost_disk_steps, "was_local_vm", lambda *_: is_known)
+    node = node_facts(Verdict.STOPPED, vm({"smbios1": "uuid=own"}))
+    cluster = k3s_cluster(k3s_node("k3s-vm-pve1")._replace(system_uuid="own" if is_own else "other"))
+
+    assert bool(list(list_node_removal(context(None), node, cluster))) is is_removed
 
 
 def test_disks_that_survive_are_named():

@@ -48,7 +48,7 @@ def check_name(context: Context, facts: NodeFacts, node: K3sNode) -> None:
         )
 
     _check_no_vm_has_uuid(context.pve, node, vm)
-    if not _was_local_vm(context, uuid):
+    if not was_local_vm(context, uuid):
         rename = run_hint(f"Then rename the VM. On {vm.node}, run:", f"qm set {vm.vmid} --name NAME") if vm else ""
         raise NodeFailed(
             f"the k3s node name {name} is taken by another machine, which is down",
@@ -64,7 +64,7 @@ def check_name(context: Context, facts: NodeFacts, node: K3sNode) -> None:
         )
 
 
-def _was_local_vm(context: Context, uuid: str) -> bool:
+def was_local_vm(context: Context, uuid: str) -> bool:
     """Check whether a run on this machine has seen a VM with this system UUID in this Proxmox cluster."""
     return uuid != "" and (GuestKeyStore(context.state_dir).has_seen(uuid) or was_recreated(context.journal, uuid))
 
