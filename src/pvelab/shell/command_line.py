@@ -202,6 +202,7 @@ class Terminal:
     """The working directory, which is the user's default until a command changes it."""
     shell: str = "sh: 1"
     has_ended: bool = False
+    has_pipefail: bool = False
 
     async def run(self, line: str, code: int = 0) -> int:
         """Run a line; the exit code of what ran last. Raises BrokenPipeError when nobody reads the output."""
@@ -227,14 +228,15 @@ class Terminal:
     async def _run_pipeline(self, pipeline: Sequence[Simple], code: int) -> int:
         """One program after the other, each reading what the one before has written."""
         stdin, cwd, has_ended = self.stdin, self.cwd, self.has_ended
+        failure = 0
         for command in pipeline[:-1]:
             piped = bytearray()
-            await self._run_simple(command, stdin, collect(piped), code)
+            failure = await self._run_simple(command, stdin, collect(piped), code) or failure
             stdin = Given(bytes(piped))
         code = await self._run_simple(pipeline[-1], stdin, self.out, code)
         if len(pipeline) > 1:  # each of them has a shell of its own
             self.cwd, self.has_ended = cwd, has_ended
-        return code
+        return (code or failure) if self.has_pipefail else code
 
     async def _run_simple(self, command: Simple, stdin: Input, out: Output, code: int) -> int:
         files, account = self.machine.files, self.machine.accounts.get(self.user)
@@ -398,7 +400,9 @@ def _inner_shell(process: Process) -> Terminal:
 
 
 async def sh(process: Process) -> int:
-    """sh FILE [ARGUMENT...], or sh -c LINE"""
+    """sh FILE [ARGUMENT...], sh -c LINE, or bash -o pipefail -c LINE"""
+    if process.argv[:-1] == ["bash", "-o", "pipefail", "-c"]:
+        return await replace(_inner_shell(process), has_pipefail=True).run(process.argv[-1])
     process.argv = process.argv[1:]
     if process.argv[:1] == ["-c"] and len(process.argv) == 2:
         return await _inner_shell(process).run(process.argv[1])
