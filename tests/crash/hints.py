@@ -5,7 +5,9 @@ from __future__ import annotations
 import re
 
 HEALTHY = re.compile(r"^Cluster +healthy", re.MULTILINE)
-OFFERS = re.compile(r"^(?:Updates|Cluster state|App data|Old disks|Self-repair) .*(?:\n  .*)*", re.MULTILINE)
+OFFERS = re.compile(
+    r"^(?:Updates|Cluster state|App data|Old disks|Self-repair| +to survive that,) .*(?:\n  .*)*", re.MULTILINE
+)
 """The rows of `status` whose commands are no repair."""
 _HINT = re.compile(
     r"(?:homelab(?:\.main)? --env \S+|(?<=:\n) +homelab(?! --env)(?=\s|$))(?P<homelab>[^`#\n]*)"
