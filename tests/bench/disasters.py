@@ -3,10 +3,11 @@
 The owner works on a laptop. The schedule runs on a host, and finds each disaster first if it has survived.
 A loss is called loss-WHAT+COPIES. It is RIGHT if `status`, `plan`, a run and the alert all offer the way to the newest
 data, SAFE if `status` does and the others lead there, and otherwise WRONG. A step is a command or a line of `.env`.
+The owner runs `homelab recover`, except in a few rows, which paste the steps of its --dry-run.
 
 The hosts of a loss differ in size. After a dead host, the owner runs homelab again, the other hosts reboot, and the
 schedule runs for an hour. The cluster has to return, the second half hour has to be silent, and each host has to keep
-its reserve of memory, unless `status` said before the first step that it cannot.
+its reserve of memory, unless `recover` said before the first step that it cannot.
 
 After a dead drive, the VM has to keep its VMID and have a data disk. The drive then comes back if it was only inactive,
 and the VM crashes. The schedule has to repair it, and no disk may have been deleted.

@@ -42,12 +42,12 @@ def play(owner: Owner, interval_minutes: int) -> tuple[str, list[str]]:
         problems.append(f"The cluster has not returned after the reboot:\n{status.text}")
 
     figures = [f"{len(early)} + {len(late)} messages"]
-    before_steps = unwrapped(owner.transcript[0].partition(owner.steps[0])[0])
+    before_steps = unwrapped(owner.transcript[1].partition("Take these steps")[0])
     for host, spare_mib in measure_spare_mib(home.lab).items():
         was_announced = f"{host} does not have enough memory" in before_steps
         figures.append(f"{host} keeps {spare_mib} MiB{', as announced' if was_announced else ''}")
         if spare_mib < RESERVE_MIB and not was_announced:
-            problems.append(f"{host} keeps only {spare_mib} MiB, and `status` did not say so first.")
+            problems.append(f"{host} keeps only {spare_mib} MiB, and `recover` did not say so first.")
     return ", ".join(figures), problems
 
 

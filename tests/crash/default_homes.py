@@ -220,9 +220,11 @@ def _read_file(lab: Lab, name: str) -> int | None:
 def _find_source(owner: Owner) -> str:
     """Return where the restored archive was, such as `local on pve1`."""
     transcript = "\n".join(owner.transcript)
-    restore = re.search(r"(?m)^(\w+)# .*qmrestore .*", transcript)
+    restore = re.search(
+        r"(?m)^Step .*: qmrestore \S+ .*\(on (\w+)\)", unwrapped(transcript).replace("Step ", "\nStep ")
+    )
     storage = re.search(r"with its volumes: (\S+):backup/", unwrapped(transcript))
     if not (restore and storage):
         return ""
-    streamed = re.search(r"HostKeyAlias=(\w+)", restore[0])
+    streamed = re.search(r"HostKeyAlias=(\w+)", transcript)
     return f"{storage[1]} on {(streamed or restore)[1]}"

@@ -29,6 +29,8 @@ from support.scenarios.saved_home import volume_of
 NAS = StorageSpec("nas", "nfs", ("backup",), 2000 * GIB, path="/mnt/pve/nas")
 HARDWARE = {"pve1": (12, 32_768), "pve2": (4, 16_384), "pve3": (32, 65_536)}
 """The threads and MiB of each host. No VM can start unchanged on a smaller host than its own."""
+PASTED = ("only-server-drive-recreated+homelab", "1-of-3-drive-inactive+proxmox+replica")
+"""In these rows, the owner pastes the steps of `recover --dry-run`. In the others, `recover` takes them."""
 
 
 @dataclass
@@ -186,6 +188,8 @@ def _wait_for_alert(home: QuickStart) -> str:
 def _collect_offers(home: QuickStart, loss: Loss, alert: str) -> tuple[Offers, list[str]]:
     """Return what each answer offers first, and the answers themselves."""
     status = home.laptop("status").text
+    if "homelab recover" in status:
+        status = home.laptop("recover", "--dry-run").text
     plan = home.laptop("plan").text
     vmids = set(home.lab.snapshot()["vms"])
     run = home.laptop().text
@@ -205,7 +209,7 @@ def _follow_status(home: QuickStart, row: Row, offers: Offers, transcript: list[
     verdict = offers.judge(row.way)
     problems = [f"The right way is {row.way}, but homelab has {offers}."] if verdict == "WRONG" else []
     vmids, disks = dead_drive.find_vmids(home.lab), dead_drive.list_disks(home.lab)
-    owner = Owner(home)
+    owner = Owner(home, pastes=str(row) in PASTED)
     try:
         owner.follow_status()
     except WrongTurn as turn:

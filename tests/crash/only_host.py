@@ -64,7 +64,7 @@ def _live(home: QuickStart, day: str, *, has_disks: bool) -> str:
 
 
 class Owner:
-    """Someone who types what the runbook and `status` say, and nothing else."""
+    """Someone who types what the runbook says, and nothing else."""
 
     def __init__(self, home: QuickStart) -> None:
         self.home = home
@@ -76,12 +76,8 @@ class Owner:
         for line in storage_commands:
             self.type(line)
 
-        first, schedule = re.findall(r"`(homelab .*?)`", PROCEDURE)
-        advice = self.type(first)
-        for line in re.findall(r"^    (\S.*)", advice, re.MULTILINE):
-            self.type(line)
-        if schedule not in self.steps:
-            self.type(schedule)
+        (recovery,) = re.findall(r"`(homelab .*?)`", PROCEDURE)
+        self.type(recovery)
         state = json.loads(self.type("homelab status --json"))
         self.type(state["nodes"][0]["backup"]["command"])  # the owner's own job
 

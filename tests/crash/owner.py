@@ -23,6 +23,7 @@ HOST = re.compile(r"\b[Oo]n (pve\d?|fawn|piglet|horse)\b[^.]*:$")
 ONLY_LOOKS = ("homelab status", "homelab logs", "homelab help", "homelab doctor")
 NEEDS_OWN_BACKUP = "homelab restore FILE"
 """The owner has no backup besides those that homelab finds."""
+RECOVER = "homelab recover"
 ASKS_FIRST = ("restore", "rebuild", "delete-vm", "schedule", "stop")
 TWO_SERVERS = "error: the cluster has only two voting servers"
 """A run that brings a cluster back to two servers reports that as a failure, which is none of the recovery."""
@@ -59,10 +60,14 @@ def run_kubectl(lab: Lab, line: str) -> str:
 
 
 class Owner:
-    """Agrees to every question. `steps` has what was typed, and `transcript` also what was answered."""
+    """Agrees to every question. `steps` has what was typed, and `transcript` also what was answered.
 
-    def __init__(self, home: QuickStart) -> None:
+    With `pastes`, the owner takes the steps of `recover --dry-run` instead of running `recover`.
+    """
+
+    def __init__(self, home: QuickStart, *, pastes: bool = False) -> None:
         self.home = home
+        self.pastes = pastes
         self.steps: list[str] = []
         self.transcript: list[str] = []
 
@@ -83,6 +88,9 @@ class Owner:
 
     def take(self, step: Step) -> None:
         """Make the edit, or run the command where it belongs. Raises WrongTurn."""
+        if step.line == RECOVER:
+            self._recover()
+            return
         self.steps.append(step.line)
         program, *words = shlex.split(step.line)
         if SETTING.fullmatch(program) and not words:
@@ -99,6 +107,20 @@ class Owner:
             self._wait(int(words[0]))
         else:
             self._run_on_host(step)
+
+    def _recover(self) -> None:
+        """Read the steps, and paste them or run the command. Then do whatever it has left to the owner."""
+        text = self._run_homelab("recover", "--dry-run").out
+        if not self.pastes:
+            run = self._run_homelab("recover", typed="y\n")
+            _, is_left, left = str(run.text).partition("only you can take")
+            if run.exit_code and not is_left:
+                raise WrongTurn(f"`{RECOVER}` has failed")
+            if not is_left:
+                self.steps.append(RECOVER)
+            text = left or str(run.text).partition("\nRecovered ")[2]
+        for step in list_steps(text):
+            self.take(step)
 
     def _confirm_and_run(self, words: list[str]) -> Run:
         if words[:1] == ["forget-cluster"]:  # --yes is not enough while a server may still be running

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from support.output import unwrapped
 
 SEE_STATUS = "(status)"
-"""No way back, but a pointer to `status`."""
+"""No way back, but a pointer to `status` or `recover`."""
 COMMANDS = {
     "disks": r"(pvesh create /nodes/|qm create )",
     "replica": r"mv /etc/pve/nodes/\S+ /etc/pve/nodes/",
@@ -50,7 +50,7 @@ class Offers(NamedTuple):
 def find_way(text: str) -> str:
     """Return the way of the first command that is one, or else the first copy that the text names."""
     way = _find_first(COMMANDS, text) or _find_first(COPIES, unwrapped(text)) or _find_first(GIVING_UP, text)
-    return way or (SEE_STATUS if "homelab status" in text else "nothing")
+    return way or (SEE_STATUS if re.search("homelab (status|recover)", text) else "nothing")
 
 
 def find_way_of_run(text: str, *, creates_vm: bool, is_cluster_down: bool) -> str:

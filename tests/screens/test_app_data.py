@@ -5,7 +5,8 @@ import pytest
 from pvelab.lab import Lab, LabSpec, nodes_called
 from support.clock import SteppingClock
 from support.scenarios.nights import list_archives, pass_nights
-from support.screens import read_day
+from support.scenarios.saved_home import volume_of
+from support.screens import read_day, read_recovery
 
 
 @pytest.fixture
@@ -34,6 +35,22 @@ def test_protected_home(lab, home, screens):
 
     assert len(list_archives(lab, "pve1") + list_archives(lab, "pve2")) == 2
     assert (day.text.count("ALERT"), day.exit_code) == (0, 0)
+    assert day.text == screens
+
+
+@pytest.mark.parametrize("lab", ["3"], indirect=True)
+def test_recovery_from_a_dead_host(lab, home, screens):
+    file = f"{volume_of('photos')}/file"
+    lab.fault("pod-on", node="k3s-vm-pve3", kind="local-path", pod="photos")
+    lab.shell("k3s-vm-pve3", f"mkdir -p {volume_of('photos')}; echo precious > {file}; sync")
+    pass_days(home, 2)
+    home.kill_host("pve3")
+    home.tick(36, every=12)
+
+    day = read_recovery(home)
+
+    assert (day.exit_code, lab.shell("k3s-vm-pve3", f"cat {file}")) == (0, "precious\n")
+    assert "homelab recover" in day.urgent_alerts
     assert day.text == screens
 
 

@@ -20,6 +20,8 @@ OWN_SCRIPTS = "/var/lib/homelab/"
 """Where the tool writes the scripts that a shell in a VM runs."""
 NIGHTLY_BACKUP = re.compile(r"(sudo -n )?(systemd-run --unit=homelab-backup-\d+ |sh -c 'rm -f )")
 """The two lines of a nightly backup that need a shell. test_nightly_unit_in_a_shell.py runs them with odd names."""
+STREAMED_RESTORE = re.compile(r"(sudo -n )?bash -o pipefail -c 'ssh .* \| qmrestore - ")
+"""test_recover_acts.py runs this line with odd names."""
 
 
 def shell_findings(requests: Iterable[Request]) -> list[str]:
@@ -41,7 +43,7 @@ def _is_one_program(line: str) -> bool:
         return False
     is_own_script = words[-2:-1] == ["sh"] and words[-1].startswith(OWN_SCRIPTS)
     is_for_shell = any(word.rpartition("/")[2] in SHELLS for word in words) and not is_own_script
-    if NIGHTLY_BACKUP.match(line):
+    if NIGHTLY_BACKUP.match(line) or STREAMED_RESTORE.match(line):
         is_for_shell = False
     return line == shlex.join(words) and not is_for_shell
 

@@ -49,12 +49,22 @@ class Day(NamedTuple):
 
 def read_day(home):
     """Read the alerts so far, look at `status`, and then run homelab. Nothing is typed at its questions."""
+    return _read(home)
+
+
+def read_recovery(home):
+    """Read the alerts so far, look at `status`, and then run `recover` and agree."""
+    return _read(home, "recover", typed="y\n")
+
+
+def _read(home, *words, typed=""):
     messages = home.taken()
     status = read_screen(home.account, home.clock, "status")
-    exit_code, run = run_on_screen(home.account, home.clock)
+    exit_code, run = run_on_screen(home.account, home.clock, *words, typed=typed)
 
     alerts = [_format_alert(message) for message in messages] or ["(no alerts)"]
-    text = "\n\n".join((*alerts, _format_screen("homelab status", status), _format_screen("homelab", run)))
+    screens = (_format_screen("homelab status", status), _format_screen(" ".join(("homelab", *words)), run))
+    text = "\n\n".join((*alerts, *screens))
     urgent = "\n".join(f"{message.title}\n{message.text}" for message in messages if message.priority == "high")
     return Day(text.replace(home.lab.network.prefix, FIRST_PREFIX) + "\n", urgent, exit_code)
 

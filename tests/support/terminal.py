@@ -101,14 +101,16 @@ def read_screen(environment: Mapping[str, str], clock: SteppingClock, *words: st
     return run_on_screen(environment, clock, *words)[1]
 
 
-def run_on_screen(environment: Mapping[str, str], clock: SteppingClock, *words: str) -> tuple[int, list[str]]:
+def run_on_screen(
+    environment: Mapping[str, str], clock: SteppingClock, *words: str, typed: str = ""
+) -> tuple[int, list[str]]:
     """Return the exit code with the rows of `read_screen`."""
     variables = {**environment, "HOMELAB_TYPED_AS": "homelab", "TERM": "xterm", "COLUMNS": "80"}
     with (
         mock.patch.dict(os.environ, variables, clear=True),
         chdir(variables["HOME"]),
         pytest.MonkeyPatch.context() as patch,
-        terminal("", patch) as screen,
+        terminal(typed, patch) as screen,
     ):
         patch.setattr(sys, "stdout", sys.stderr)
         exit_code = commands()["main"](list(words), clock=clock)

@@ -52,7 +52,7 @@ def find(context: Context, nodes: Iterable[NodeFacts], manifest: Manifest | None
     if not vacant:
         return []
 
-    manifest = manifest or _read_newest_manifest(context)
+    manifest = manifest or read_newest_manifest(context)
     recalled = [(node, vm) for node in vacant if (vm := _recall(context, node, manifest))]
     with context.report.at_work(text="looking for the data of missing VMs"), ThreadPool() as pool:
         return list(pool.map(lambda pair: _search(context, *pair), recalled))
@@ -65,7 +65,7 @@ def _is_vacant(node: NodeFacts) -> bool:
     return TAG_UNFINISHED in node.vm.config.tags and not membership_of(node.vm.config).is_member
 
 
-def _read_newest_manifest(context: Context) -> Manifest | None:
+def read_newest_manifest(context: Context) -> Manifest | None:
     """Return the manifest of the cluster's newest backup, or None if there is no backup or it is encrypted."""
     cluster = or_none(ClusterStore(context.state_dir).load)
     file = catalog.find_newest(context, cluster)[0].file if cluster else None
@@ -119,9 +119,7 @@ def list_warnings(context: Context, k3s: K3sManager, plan: Plan) -> Iterator[Pro
         if claims or deleted.copies.found:
             warning = _describe_replacement(deleted, claims, context.clock.now())
             if context.is_dry_run and deleted.copies.found:  # the whole VM can still come back
-                warning = warning._replace(
-                    cure=run_hint("To see how to bring it back instead, run:", command("status"))
-                )
+                warning = warning._replace(cure=run_hint("To bring it back instead, run:", command("recover")))
             yield warning
 
     for node in created:

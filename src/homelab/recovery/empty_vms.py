@@ -45,7 +45,7 @@ def _leave_to_owner(node_plan: NodePlan) -> NodePlan:
     name = node_plan.config.vm_name
     why = "scheduled runs do not replace it, because its apps would start without their data"
     cure = join_hints(
-        run_hint("To see how to bring it back, run:", command("status")),
+        run_hint("To bring it back, run:", command("recover")),
         run_hint("To do without that data and create an empty VM instead, run:", command("run", name)),
     )
     return NodePlan(node_plan.facts, Action.NOTHING, why, Problem(f"VM {name} is missing", why, cure))

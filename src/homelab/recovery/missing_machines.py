@@ -126,7 +126,7 @@ def hold_back_new_vms(context: Context, plan: Plan) -> Plan:
         return plan
 
     why = "a new VM could not join a cluster that has lost its servers"
-    cure = run_hint("To see how to bring the cluster back, run:", command("status"))
+    cure = run_hint("To bring the cluster back, run:", command("recover"))
     nodes = []
     for node in plan.nodes:
         problem = Problem(f"VM {node.config.vm_name} is missing", why, cure)

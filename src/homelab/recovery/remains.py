@@ -103,7 +103,7 @@ def _list_copies_of_emptied(node: NodeFacts, recovery: CopyRecovery) -> Survivin
     others = sorted(recovery.hosts.keys() - {vm.node})
     # Only the local storages of the other hosts can have what the VM's own host has lost.
     storages = [one for one in recovery.inventory.storages if one.node in others and not one.is_shared]
-    return surviving_copies.list_copies(context, vm, [vm.node, *others], storages)
+    return surviving_copies.list_copies(context, vm, [vm.node, *others], storages, node.lost_drives)
 
 
 def _list_rows_on_dead_hosts(

@@ -97,11 +97,12 @@ class _HostStorages(NamedTuple):
 
 
 def list_copies(
-    context: Context, vm: VmFacts, hosts: Sequence[str], storages: Sequence[StorageUsage]
+    context: Context, vm: VmFacts, hosts: Sequence[str], storages: Sequence[StorageUsage], lost: Sequence[Drive] = ()
 ) -> SurvivingCopies:
     """Return the copies of a VM whose host or drive is dead. Whatever cannot be read becomes a note.
 
-    A copy that several of the online `hosts` can use is listed for the first of them.
+    A copy that several of the online `hosts` can use is listed for the first of them. Whatever was on the
+    storages of the `lost` drives is lost too.
     """
     pve = context.pve
     name = vm.config.name
@@ -120,7 +121,7 @@ def list_copies(
             "was found. Check the job's target with `zfs list`."
         )
 
-    backups = _list_backups(context, vm, hosts[0])
+    backups = _list_backups(context, vm, hosts[0], lost)
     return backups._replace(found=(*found, *backups.found), notes=(*notes, *backups.notes))
 
 
@@ -190,17 +191,20 @@ def describe_copy(copy: VmCopy, name: str, now: float) -> str:
 # --- backups ----------------------------------------------------------------------------------------------------------
 
 
-def find_backup(context: Context, vm: VmFacts, host: str) -> tuple[LastBackup, tuple[str, ...]]:
+def find_backup(
+    context: Context, vm: VmFacts, host: str, lost: Sequence[Drive] = ()
+) -> tuple[LastBackup, tuple[str, ...]]:
     """Return the VM's newest backup on any online host, preferably as `host` sees it, and the storages searched."""
-    listing = list_all_backups(context.pve, sorted({host, *context.online_hosts}), vm.vmid)
+    dead = {(vm.node, drive.storage) for drive in lost}
+    listing = list_all_backups(context.pve, sorted({host, *context.online_hosts}), vm.vmid, dead)
     last = find_last_backup(context.pve, vm._replace(node=host), vm_notes.read(vm.config).data_disk, listing)
     return last, tuple(sorted({storage.name for storage in listing.storages}))
 
 
-def _list_backups(context: Context, vm: VmFacts, host: str) -> SurvivingCopies:
+def _list_backups(context: Context, vm: VmFacts, host: str, lost: Sequence[Drive] = ()) -> SurvivingCopies:
     """Return the newest backup on any host, for a VM that is to come back on `host`."""
     name = vm.config.name
-    last, searched = find_backup(context, vm, host)
+    last, searched = find_backup(context, vm, host, lost)
 
     found, notes = [], []
     saved = vm._replace(config=last.config or vm.config)

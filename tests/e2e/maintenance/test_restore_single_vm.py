@@ -256,7 +256,7 @@ def test_proxmox_backup_is_offered_in_place_of_an_empty_vm_and_no_run_that_knows
     lab.fault("burnt-down")
     runs = [home(*words) for words in (["--cron"], [], ["plan"], ["create-cluster"])]
     assert lab.snapshot()["vms"] == {}
-    assert [(run.exit_code, " status\n" in run.err) for run in runs] == [(1, True)] * 4
+    assert [(run.exit_code, " recover\n" in run.err) for run in runs] == [(1, True)] * 4
     assert all(f"Proxmox has a backup of {FIRST}" in run.err for run in runs[1:])
     assert " forget-cluster\n" in runs[-1].text
     create_empty_vm(home)

@@ -30,7 +30,7 @@ def test_schedule_gives_a_deleted_agent_another_vmid_and_names_its_volume_and_ba
     home = quick_start("healthy")
     home.tick()
     archive = lose_vm_with_a_volume(lab)
-    status = home.laptop("status")
+    status = home.laptop("recover", "--dry-run")
     assert f"qmrestore {archive} 102" in status.out, status.text
     home.taken()
 

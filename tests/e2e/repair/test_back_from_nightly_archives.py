@@ -58,21 +58,22 @@ LOSSES = {
 
 
 @pytest.mark.parametrize("loss", LOSSES)
-def test_printed_steps_bring_the_photo_back_and_offer_no_deletion(lab, backed_up, loss):
+def test_recovery_brings_the_photo_back_and_offers_no_deletion(lab, backed_up, loss):
     home = backed_up()
     archives = list_archives(lab)
     LOSSES[loss](home)
     home.tick(24, every=12)
 
-    owner = Owner(home)
+    owner = Owner(home, pastes=loss == "deleted VM")
     owner.follow_status()
 
     assert lab.shell(NAME, f"cat {PHOTO}") == "mine\n"
     assert "pvesm free local:backup" not in "".join(owner.transcript)
     if loss != "dead host":
-        assert any(step.startswith(f"qmrestore - {VMID} ") for step in owner.steps)
+        assert f"qmrestore - {VMID} " in "".join(owner.transcript)
         assert (vm_on(lab, "pve2")[0], list_archives(lab), all_ready(lab)) == (VMID, archives, True)
 
+    home.tick()
     lab.power_off(VMID)
     home.tick(8, every=4)
     assert lab.snapshot()["vms"][VMID]["status"] == "running"
@@ -101,7 +102,7 @@ def test_only_server_comes_back_with_its_photo_after_k3s_was_uninstalled(lab, ba
     lab.shell(SERVER, "k3s-uninstall.sh")
     home.clock.advance(900)
 
-    owner = Owner(home)
+    owner = Owner(home, pastes=True)
     owner.follow_status()
 
     assert any(step.startswith("qmrestore - 100 ") for step in owner.steps)

@@ -80,8 +80,8 @@ def test_vm_that_has_lost_both_disks_stays_as_it_is_until_a_user_gives_up_its_da
     refused = homelab("--force-replace", "pve3")
 
     assert (refused.exit_code, vm_on(lab, "pve3")) == (3, before), refused.text
-    assert "If the disks are gone for good, see how to recover" in refused.err
-    (move,) = re.findall(r"root@\S+ (mv .*)", homelab("status").out)
+    assert "If the disks are gone for good, run" in refused.err
+    (move,) = re.findall(r"root@\S+ (mv .*)", homelab("recover", "--dry-run").out)
     lab.shell("pve3", move)
     run = homelab("run", "k3s-vm-pve3")
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text

@@ -20,6 +20,8 @@ def paste(home, commands, host=""):
         match shlex.split(line):
             case ["homelab", "ssh", name, *words]:  # the real ssh client would wait for simulated time
                 lab.shell(name, " ".join(words))
+            case ["homelab", "recover", *words]:
+                home.must("recover", *words, typed="y\n")
             case ["homelab", verb, *words] if verb in ASKING:
                 home.must(verb, *words, "--yes")
             case ["homelab", *words]:

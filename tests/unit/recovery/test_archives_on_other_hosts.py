@@ -8,12 +8,15 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.errors import TimedOut, split_hints
+from homelab.errors import CannotBegin, TimedOut, split_hints
 from homelab.model import GIB, ClusterStatus, ProxmoxHost, VolumeRow
+from homelab.operations.recover import acts, other_backups
 from homelab.recovery import kept_archives
-from homelab.recovery.dead_host_steps import format_restore
+from homelab.recovery.dead_host_steps import restore_backup
 from homelab.recovery.surviving_copies import describe_copy, list_copies, list_copies_of_deleted
 from homelab.recovery.surviving_copies import list_copies_of_uninstalled as list_uninstalled
+from homelab.recovery.wording import word_act
+from support.fake_shell import FakeShell, done
 from unit.builders import NOW, OTHER_UUID, STORAGE, vm
 from unit.contexts import context
 
@@ -78,7 +81,9 @@ def test_vm_comes_back_on_its_own_host_from_the_newest_archive_of_any_host(searc
     (copy,) = search(home(*rows)).found
 
     assert (copy.host, copy.volume, copy.stream and copy.stream.host) == ("pve1", rows[0].volume, source)
-    assert format_restore(copy, 107, "tank").startswith("qmrestore - 107 " if source else f"qmrestore {copy.volume} ")
+    assert word_act(restore_backup(copy, 107, "tank")).startswith(
+        "qmrestore - 107 " if source else f"qmrestore {copy.volume} "
+    )
     assert describe_copy(copy, "vm", NOW).endswith(f"{copy.volume} on {source}." if source else f"{copy.volume}.")
 
 
@@ -118,7 +123,7 @@ def test_stream_unpacks_the_file_where_its_storage_keeps_it(row, settings, comma
 def test_archive_that_cannot_be_streamed_is_restored_where_it_is(settings):
     copy = list_uninstalled(home(owners(".vma"), settings=settings), VM).newest
 
-    assert (copy.host, format_restore(copy, 107, "")) == ("pve2", f"qmrestore {copy.volume} 107")
+    assert (copy.host, word_act(restore_backup(copy, 107, ""))) == ("pve2", f"qmrestore {copy.volume} 107")
 
 
 @pytest.mark.parametrize("shell", ["bash", *filter(shutil.which, ["zsh"])])
@@ -134,12 +139,86 @@ def test_pasted_restore_gets_the_archive_and_leaves_the_next_line_to_the_shell(t
         (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
         (tmp_path / name).chmod(0o700)
     copy = list_uninstalled(home(owners(".vma"), settings=SETTINGS | {"path": str(folder)}), VM).newest
-    pasted = f"{format_restore(copy, 107, 'tank')}\necho next\n"
+    pasted = f"{word_act(restore_backup(copy, 107, 'tank'))}\necho next\n"
 
     environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
     ended = subprocess.run([shell], input=pasted, env=environment, capture_output=True, text=True, check=True)
 
     assert ended.stdout == "- 107 --storage tank\narchive\nnext\n"
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+def test_streamed_restore_gets_the_archive_and_fails_with_its_stream(tmp_path, exit_code):
+    folder = tmp_path / "it's a $disk"
+    (folder / "dump").mkdir(parents=True)
+    (folder / "dump/vzdump-qemu-107-a.vma").write_text("archive\n")
+    programs = {
+        "ssh": f'until [ "$1" = root@192.0.2.2 ]; do shift; done; shift; sh -c "$*"; exit {exit_code}',
+        "qmrestore": 'echo "$@"; cat',
+    }
+    for name, script in programs.items():
+        (tmp_path / name).write_text(f"#!/bin/sh\n{script}\n")
+        (tmp_path / name).chmod(0o700)
+    run = home(owners(".vma"), settings=SETTINGS | {"path": str(folder)})
+    shell = run.pve.root.return_value = FakeShell(lambda *_: done())
+    run.pve.vm_config.return_value = VM.config
+    acts.perform(run, restore_backup(list_uninstalled(run, VM).newest, 107, "tank"))
+
+    environment = {"PATH": f"{tmp_path}:{os.environ['PATH']}"}
+    ended = subprocess.run(
+        ["sh", "-c", shell.commands[-1]], env=environment, capture_output=True, text=True, check=False
+    )
+
+    assert (ended.stdout, ended.returncode) == ("- 107 --storage tank\narchive\n", exit_code)
+
+
+@pytest.mark.parametrize(("storage", "is_doubt"), [("local", False), ("local-zfs", True)])
+def test_backups_that_have_died_with_the_vms_drive_are_not_out_of_reach(storage, is_doubt):
+    run = home(nightly("pve2", 1))
+    run.pve.storages.side_effect = lambda host: [LOCAL._replace(is_active=host != "pve1")]
+    lost = vm({"scsi0": f"{storage}:vm-107-disk-0"}).config.disks
+
+    assert bool(list_copies(run, VM, run.online_hosts, (), lost).notes) is is_doubt
+
+
+# --- another backup than the newest -----------------------------------------------------------------------------------
+
+NEWEST = nightly("pve2", 3)
+
+
+@pytest.mark.parametrize(
+    ("others", "source"),
+    [
+        pytest.param([nightly("pve1", 2)], "", id="on the VM's host"),
+        pytest.param([nightly("pve3", 2, of=STRANGER), nightly("pve3", 1)], "192.0.2.3", id="behind another VM's"),
+    ],
+)
+def test_older_backup_of_the_same_vm_is_offered_and_read_where_it_is(others, source):
+    run = home(NEWEST, *others)
+    restore = restore_backup(list_uninstalled(run, VM).newest, 107, "tank")
+    start = restore._replace(words=("qm", "start", "107"))
+
+    older = other_backups.find_older(run, restore)
+    first, replaced = other_backups.replace_backup(run, [start, restore], older)
+
+    assert (first, replaced.words) == (start, ("qmrestore", others[-1].volume, "107", "--storage", "tank"))
+    assert (bool(replaced.stream), source in replaced.stream) == (bool(source), True)
+
+
+@pytest.mark.parametrize(
+    ("row", "settings"),
+    [
+        pytest.param(nightly("pve1", 2, of=PREDECESSOR), SETTINGS, id="of another VM"),
+        pytest.param(nightly("pve3", 2), {}, id="cannot be streamed"),
+    ],
+)
+def test_backup_that_cannot_bring_this_vm_back_is_neither_offered_nor_accepted(row, settings):
+    restore = restore_backup(list_uninstalled(home(NEWEST), VM).newest, 107, "tank")
+    run = home(row, settings=settings)
+
+    assert other_backups.find_older(run, restore) == ""
+    with pytest.raises(CannotBegin, match="no readable backup"):
+        other_backups.replace_backup(run, [restore], row.volume)
 
 
 # --- the archives that stay -------------------------------------------------------------------------------------------

@@ -17,9 +17,10 @@ from homelab.model.proxmox import ABANDONED_NAME, StorageUsage
 from homelab.model.settings import VmOption
 from homelab.planning.specification.data_disk import OPTIONS
 from homelab.recovery import surviving_copies
-from homelab.recovery.dead_host_steps import CopyRecovery, describe_rejoin, has_etcd_peers
+from homelab.recovery.dead_host_steps import CopyRecovery, has_etcd_peers, list_rejoin
 from homelab.recovery.replacement_blocks import describe_edits
 from homelab.recovery.surviving_copies import CopyKind, VmCopy
+from homelab.recovery.wording import word_steps
 from support.changes import replace
 from support.fake_shell import FakeShell, done
 from unit import builders
@@ -73,7 +74,7 @@ CASES = {
 def describe(recovery, *, needs_database=False):
     """Return what is said about the copies, and the steps of each."""
     steps = (recovery.list_returns(copy, {}, needs_database=needs_database) for copy in recovery.copies.found)
-    return " ".join(chain(recovery.describe(), *steps))
+    return " ".join([*recovery.describe(), word_steps(recovery.context, chain(*steps))])
 
 
 @pytest.mark.parametrize(("changes", "expected", "unexpected"), CASES.values(), ids=list(CASES))
@@ -174,7 +175,7 @@ def test_tags_tell_a_new_computer_whether_a_copy_has_etcd_peers(own_tag, server_
 
 
 def test_server_whose_disks_are_unknown_rejoins_by_a_rebuild_and_is_not_started_with_its_old_data():
-    step = describe_rejoin(make_context(Mock(Proxmox)), builders.vm({"scsi0": "", "ide2": ""}))
+    step = word_steps(make_context(Mock(Proxmox)), list_rejoin(builders.vm({"scsi0": "", "ide2": ""})))
 
     assert ("rebuild k3s-vm-pve1" in step, "qm start" in step) == (True, False)
 
@@ -183,6 +184,6 @@ def test_server_whose_disks_are_unknown_rejoins_by_a_rebuild_and_is_not_started_
 def test_older_data_of_a_backup_has_to_be_accepted_only_on_a_data_disk(data_disk):
     recovery = CopyRecovery(make_context(None), builders.vm({"scsi20": data_disk}), VmInventory(()), False)
 
-    step = recovery.describe_last_step(VmCopy(CopyKind.BACKUP, "pve2"))
+    step = word_steps(recovery.context, recovery.list_last_steps(VmCopy(CopyKind.BACKUP, "pve2")))
 
     assert ("data-disk k3s-vm-pve1" in step) is bool(data_disk)

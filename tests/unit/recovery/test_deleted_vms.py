@@ -33,6 +33,7 @@ from homelab.recovery import deleted_vms
 from homelab.recovery.deleted_vm_steps import DeletedVmRecovery, surround_with_pause
 from homelab.recovery.sizes import Fit
 from homelab.recovery.surviving_copies import SurvivingCopies
+from homelab.recovery.wording import word_steps
 from homelab.state.records import seen_vms
 from homelab.state.trust_store import ClusterStore
 from homelab.vm_manager.provision import VmidPool
@@ -232,7 +233,7 @@ def test_advice_fits_what_is_left(changes, expected, unexpected):
 
     deleted = deleted_vms.find(run, [case.node], saved_backup(case).manifest)
     recovery = DeletedVmRecovery(run, deleted, case.servers)
-    in_working_cluster = "\n".join((*recovery.list_returns(UNCHANGED), *recovery.list_starts()))
+    in_working_cluster = word_steps(run, (*recovery.list_returns(UNCHANGED), *recovery.list_starts()))
     steps = recovery.describe_steps("Leave them off.") if case.is_cluster_lost else in_working_cluster
     text = f"{recovery.summarize()}\n{steps}"
 
@@ -313,7 +314,7 @@ def test_empty_vm_that_has_no_copy_to_make_way_for_keeps_its_vmid():
     run, (first,) = find_with_backup(backups=[ARCHIVE], listed=[VmRow(107, "pve1", "k3s-vm-pve2")])
     second = first._replace(block=node_config(2), copies=SurvivingCopies(), stand_in=STAND_IN)
 
-    steps = "\n".join(DeletedVmRecovery(run, [first, second], {FIRST}).list_returns(UNCHANGED))
+    steps = word_steps(run, DeletedVmRecovery(run, [first, second], {FIRST}).list_returns(UNCHANGED))
 
     assert (".vma 108" in steps, "qm destroy" in steps) == (True, False)
 
@@ -322,7 +323,7 @@ def test_copy_keeps_its_network_cards_if_the_bridges_cannot_be_listed():
     run, deleted = find_with_backup(disks=DISKS, values={"net0": "virtio=BC:24:11:00:00:01,bridge=old"})
     run.pve.bridges.side_effect = SLOW
 
-    assert "bridge=old" in "\n".join(DeletedVmRecovery(run, deleted, {FIRST}).list_returns(UNCHANGED))
+    assert "bridge=old" in word_steps(run, DeletedVmRecovery(run, deleted, {FIRST}).list_returns(UNCHANGED))
 
 
 @pytest.mark.parametrize(
@@ -339,7 +340,7 @@ def test_last_step_turns_the_schedule_on_where_it_can_run(monkeypatch, machine, 
 
     _, last_step = surround_with_pause(run, new_host)
 
-    assert last_step.rstrip().endswith(ending)
+    assert word_steps(run, [last_step]).endswith(ending)
 
 
 def test_proxmox_backup_describes_the_disks_if_no_backup_of_homelab_can_be_read(monkeypatch):
@@ -465,7 +466,7 @@ def test_plan_points_to_the_way_back_and_a_run_that_creates_the_empty_vm_to_its_
 
     (warning,) = deleted_vms.list_warnings(run, Mock(), plan)
 
-    assert (warning.cure.endswith(" status"), "Get one volume back" in warning.cure) == (is_dry_run, not is_dry_run)
+    assert (warning.cure.endswith(" recover"), "Get one volume back" in warning.cure) == (is_dry_run, not is_dry_run)
 
 
 def persistent_volume(claim, node, **source):

@@ -16,6 +16,7 @@ from homelab.recovery.lost_disk_steps import list_first_steps, list_node_removal
 from homelab.recovery.ranking import Way
 from homelab.recovery.replacement_blocks import find_other_storage
 from homelab.recovery.surviving_copies import CopyKind, VmCopy
+from homelab.recovery.wording import word_steps
 from unit.builders import STORAGE, k3s_cluster, k3s_node, node_config, node_facts, vm
 from unit.contexts import context
 
@@ -37,7 +38,7 @@ def list_steps(slots, *, copy=None, then=Way.EMPTY_VM, status="stopped", storage
     pve = Mock(
         **{"storages.return_value": [STORAGE._replace(name=storage, **state)], "ssh_command.return_value": "ssh"}
     )
-    return "\n".join([*list_first_steps(context(pve), node, copy, then), *list_starts([node])])
+    return word_steps(context(pve), [*list_first_steps(context(pve), node, copy, then), *list_starts([node])])
 
 
 @pytest.mark.parametrize(
@@ -73,7 +74,7 @@ def test_vm_whose_disks_are_intact_is_shut_down_and_not_stopped():
     node = Mock(NodeFacts, lost_drives=(), is_uninstalled=True, found=vm(DRIVES), config=node_config())
     pve = Mock(**{"storages.return_value": [STORAGE], "ssh_command.return_value": "ssh"})
 
-    steps = "\n".join(list_first_steps(context(pve), node, BACKUP, Way.EMPTY_VM))
+    steps = word_steps(context(pve), list_first_steps(context(pve), node, BACKUP, Way.EMPTY_VM))
 
     assert STEP.findall(steps)[0] == "qm shutdown 107"
 

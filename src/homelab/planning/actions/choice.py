@@ -163,7 +163,7 @@ def _plan_absent(node: NodeFacts, k3s_facts: K3sFacts, *, is_unattended: bool) -
     name = node.config.vm_name
     if is_unattended and k3s_facts.failed_to_answer and not node.past.replacing:
         why = "scheduled runs create no VM while the k3s cluster is down"
-        cure = run_hint("To see how to bring the cluster back, run:", command("status"))
+        cure = run_hint("To bring the cluster back, run:", command("recover"))
         return NodePlan(node, Action.NOTHING, why, Problem(f"VM {name} is missing", why, cure))
 
     k3s_node = k3s_facts.node(name)

@@ -87,7 +87,7 @@ def test_only_disks_that_may_be_gone_for_good_lead_to_a_recovery(missing, storag
 
     assert ([drive.key for drive in lost.drives], lost.has_k3s_data) == (slots, has_k3s_data)
     assert "on storage local-zfs" in lost.problem.what
-    assert ("see how to recover" in lost.problem.cure) is bool(slots)
+    assert ("main recover" in lost.problem.cure) is bool(slots)
 
 
 @pytest.mark.parametrize(

@@ -183,23 +183,21 @@ def test_holder_of_the_virtual_ip_matters_while_a_node_is_down(show, ready_nodes
     assert ("it is held by vm2" in show(assessment=assessment, virtual_ip=virtual_ip)) is is_shown
 
 
-STEPS = run_hint("1. Restore it:", "qmrestore")
-RECOVERY = Recovery(("vm2",), (), "", "", STEPS, has_copy=True, outlook="If pve2 is gone for good, restore vm2.")
+POINTER = run_hint("If pve2 is gone for good, run:", "homelab recover")
+RECOVERY = Recovery(("vm2",), (), "", "", POINTER, has_copy=True, may_return=True)
 OFFLINE = Cause(CauseKind.HOST_OFFLINE, ("pve2",), "pve2 is offline.", "Check the power.")
-COPY = Cause(CauseKind.VM_COPY, ("vm2",), "The NAS may have vm2.", STEPS)
+COPY = Cause(CauseKind.VM_COPY, ("vm2",), "The NAS may have vm2.", POINTER)
 NO_QUORUM = Cause(CauseKind.PROXMOX_QUORUM, ("cluster",), "Proxmox has no quorum.")
 
 
 @pytest.mark.parametrize("has_copy", [True, False])
-def test_offline_host_gets_one_sentence_on_a_terminal_and_keeps_a_doubt_about_its_copy(show, monkeypatch, has_copy):
+def test_offline_host_gets_its_copy_and_one_command_on_a_terminal(show, monkeypatch, has_copy):
     monkeypatch.setattr(Report, "is_terminal", True)
 
     screen = show(assessment=Assessment((HUNG, OFFLINE, COPY), recovery=RECOVERY._replace(has_copy=has_copy)))
 
-    assert screen.startswith(f"vm1 hangs.\n  Restart it.\npve2 is offline.\n  Check the power.\n  {RECOVERY.outlook}\n")
-    assert "status --details\n" in screen
-    assert "qmrestore" not in screen
-    assert (COPY.text in screen) is not has_copy
+    assert screen.startswith(f"vm1 hangs.\n  Restart it.\npve2 is offline.\n  Check the power.\n{COPY.text}\n")
+    assert screen.count("homelab recover\n") == 1
 
 
 @pytest.mark.parametrize(
@@ -207,16 +205,20 @@ def test_offline_host_gets_one_sentence_on_a_terminal_and_keeps_a_doubt_about_it
     [
         pytest.param(False, False, (OFFLINE, COPY), RECOVERY, id="in a pipe"),
         pytest.param(True, True, (OFFLINE, COPY), RECOVERY, id="in the details"),
-        pytest.param(True, False, (OFFLINE, COPY), RECOVERY._replace(outlook=""), id="power alone would not help"),
+        pytest.param(
+            True, False, (OFFLINE, COPY), RECOVERY._replace(may_return=False), id="power alone would not help"
+        ),
         pytest.param(True, False, (COPY,), RECOVERY, id="Proxmox no longer lists the host"),
     ],
 )
-def test_steps_for_a_loss_are_printed_in_full(show, monkeypatch, is_terminal, shows_details, causes, recovery):
+def test_command_that_recovers_a_loss_is_always_printed(
+    show, monkeypatch, is_terminal, shows_details, causes, recovery
+):
     monkeypatch.setattr(Report, "is_terminal", is_terminal)
 
     screen = show(assessment=Assessment(causes, recovery=recovery), warnings=(), shows_details=shows_details)
 
-    assert screen.endswith("  1. Restore it:\n    qmrestore\n")
+    assert "The NAS may have vm2.\n  If pve2 is gone for good, run:\n    homelab recover\n" in screen
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,50 @@
+"""Finds the backups that can take the place of the one in a `qmrestore`. Read-only."""
+
+from collections.abc import Iterator, Sequence
+
+from homelab.clients.proxmox.backups import MAX_ASKED, list_all_backups
+from homelab.context import Context
+from homelab.errors import CannotBegin
+from homelab.model import VolumeRow
+from homelab.model.recovery_step import Act, identify_vm
+from homelab.recovery.archive_streams import find_stream
+
+
+def find_older(context: Context, act: Act) -> str:
+    """Return the volume ID of the backup before the one that this act restores, or "" if there is none."""
+    rows = list_all_backups(context.pve, _list_hosts(context, act)).of_vms
+    failed = next((row for row in rows if row.volume == act.words[1]), None)
+    vmid = failed.vmid if failed else int(act.words[2])
+    older = rows[rows.index(failed) + 1 :] if failed else rows
+    candidates = [row for row in older if row.vmid == vmid][:MAX_ASKED]
+    return next((row.volume for row, _ in _list_usable(context, act, candidates)), "")
+
+
+def replace_backup(context: Context, acts: Sequence[Act], volume: str) -> list[Act]:
+    """Return the acts with `volume` in the one that restores its VM. Raises CannotBegin if none does."""
+    for position, act in enumerate(acts):
+        if act.words[0] != "qmrestore":
+            continue
+        rows = [row for row in list_all_backups(context.pve, _list_hosts(context, act)).of_vms if row.volume == volume]
+        for _, stream in _list_usable(context, act, rows):
+            replacement = act._replace(words=("qmrestore", volume, *act.words[2:]), stream=stream)
+            return [*acts[:position], replacement, *acts[position + 1 :]]
+    why = f"{volume} is no readable backup of a VM that is still to be restored"
+    raise CannotBegin("nothing was changed", why, "Give a volume ID from `pvesm list STORAGE`, or leave out --backup.")
+
+
+def _list_hosts(context: Context, act: Act) -> list[str]:
+    """Return the act's host first, so that it gets the backups on shared storage."""
+    return [act.host, *(host for host in context.online_hosts if host != act.host)]
+
+
+def _list_usable(context: Context, act: Act, rows: Sequence[VolumeRow]) -> Iterator[tuple[VolumeRow, str]]:
+    """Yield the backups of the act's VM that its host can read, each with the command that streams it, if any."""
+    for row in rows:
+        saved = context.pve.backup_config(row.host, row.volume)
+        if saved is None or identify_vm(saved) != act.creates:
+            continue
+        if row.host == act.host:
+            yield row, ""
+        elif stream := find_stream(context, row.host, row.volume):
+            yield row, stream.command
