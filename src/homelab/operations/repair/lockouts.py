@@ -5,7 +5,7 @@ from contextlib import contextmanager, suppress
 
 from homelab import phases
 from homelab.context import Context
-from homelab.errors import Failed, LockedOut
+from homelab.errors import Failed, LockedOut, or_none
 from homelab.k3s_manager import K3sManager
 from homelab.model import DAY_S, Plan, Verdict
 from homelab.planning.schedule.throttle import OUTAGE_GRACE_S, list_waiting_vms
@@ -15,6 +15,7 @@ from homelab.state.schedule import delays
 from homelab.state.schedule.delays import Delay
 
 KEY_PREFIX = "locked-out:"
+RECOVERY_GRACE_S = 3600
 SCHEDULE = ""
 """Stands in for a VM's name in the record of how long the schedule itself has waited."""
 
@@ -57,6 +58,14 @@ def _excuse_or_explain(context: Context, plan: Plan | None, error: LockedOut) ->
     if plan and overdue and context.cluster_lock.is_kept_alive():  # a rebuild is then that run's work
         rebuilding = {node.config.vm_name for node in plan.nodes if node.facts.past.unfinished_rebuild}
         overdue = [name for name in overdue if name not in rebuilding]
+
+    if or_none(context.cluster_lock.find_recovery):  # its VMs are expected to be down, but its lock never expires
+        if waited_s[SCHEDULE] < RECOVERY_GRACE_S:
+            context.result.is_waiting_for_lock = True
+            return
+        what = "a recovery has been unfinished for over an hour, and nothing is repaired meanwhile"
+        context.interruption.request(LockedOut(what, "", error.cure))
+        return
 
     if overdue:
         what = f"{', '.join(overdue)} {'are' if len(overdue) > 1 else 'is'} waiting for a repair"

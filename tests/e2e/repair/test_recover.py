@@ -1,0 +1,172 @@
+"""`homelab recover` after a dead host, when a step fails, the command is killed, or the host comes back."""
+
+import re
+from contextlib import suppress
+
+import pytest
+
+from pvelab.lab import NotSettled
+from support.scenarios.harness import Homelab
+from support.scenarios.interruptions import killed_at_command
+from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.one_disk import PHOTO, with_photo
+from support.scenarios.saved_home import SavedHome
+from support.scenarios.world import all_ready, k3s, voters
+
+pytestmark = with_sparse_polling
+
+NAME = "k3s-vm-pve3"
+VMID = 102
+RECOVER = ("recover", NAME, "--yes")
+
+
+def wait_five_minutes(lab):
+    with suppress(NotSettled):
+        lab.wait_until(lambda: False, 320)
+
+
+def back_up(lab, text):
+    """Change the photo, and return the backup that has it."""
+    lab.shell(NAME, f"echo {text} > {PHOTO}; sync")
+    lab.shell("pve3", f"vzdump {VMID} --storage nas")
+    wait_five_minutes(lab)
+    return max(re.findall(r"nas:backup/\S+", lab.shell("pve3", "pvesm list nas")))
+
+
+def prepare(lab):
+    """Give the third server a photo that is newer than its backup, and return that backup."""
+    lab.shell("pve1", "pvesm add nfs nas --server nas --export /backups --content backup")
+    with_photo(lab, NAME)
+    archive = back_up(lab, "saved")
+    lab.shell(NAME, f"echo latest > {PHOTO}; sync")
+    return archive
+
+
+def lose_host(lab):
+    """Return the function that brings it back."""
+    revive = lab.lasting_fault("node-down", node="pve3")
+    wait_five_minutes(lab)
+    return revive
+
+
+def describe_result(lab):
+    hosts = [vm["node"] for vm in lab.snapshot()["vms"].values() if vm["config"].get("name") == NAME]
+    is_whole = all_ready(lab) and len(voters(lab)) == 3 and not k3s(lab)["diverged"]
+    return hosts, lab.shell(NAME, f"cat {PHOTO} || true").strip(), is_whole
+
+
+@pytest.fixture
+def home(lab, homelab):
+    lab.reset("self-founded", servers=3)
+    return SavedHome(lab, homelab).save()
+
+
+def test_failed_restore_stops_the_recovery_and_the_schedule_until_an_older_backup_is_chosen(lab, quick_start):
+    lab.reset("self-founded", servers=3)
+    home = quick_start(None)
+    home.tick()
+    older = prepare(lab)
+    lab.fault("backup-damaged", node="pve1", volume=back_up(lab, "damaged"), verified=0)
+    lose_host(lab)
+
+    failed = home.laptop(*RECOVER)
+
+    assert (failed.exit_code, home.hints(failed.err)[0]) == (1, ["recover", "--backup", older]), failed.text
+    assert home.laptop("recover").exit_code == 1, "the empty VM that is left is no success"
+    assert ["recover", "--abandon"] in home.hints(home.laptop("status").out)
+    vms = lab.snapshot()["vms"]
+    home.taken()
+    home.tick(50, every=25)
+    assert home.taken() == []
+    home.tick(50, every=25)
+    assert ["a recovery has been unfinished" in message.text for message in home.taken()] == [True]
+    assert lab.snapshot()["vms"].keys() == vms.keys()
+
+    assert home.laptop("recover", "--backup", older, typed="n\n").exit_code == 1, "the first answer is too old"
+    home.must("recover", "--backup", older, typed="y\n")
+
+    assert describe_result(lab) == (["pve2"], "saved", True)
+    lab.power_off(VMID)
+    home.tick(8, every=4)
+    assert all_ready(lab)
+
+
+def test_host_that_returns_after_a_kill_keeps_its_newer_disks_but_not_its_etcd_member(lab, home):
+    prepare(lab)
+    revive = lose_host(lab)
+    with killed_at_command("qmrestore"):
+        home(*RECOVER)
+    revive()
+    wait_five_minutes(lab)
+
+    assert "--yes" in home("recover").err, "another plan needs another answer"
+    run = home(*RECOVER)
+
+    assert run.exit_code == 0, run.text
+    assert f"rebuild {NAME}" in run.err
+    assert describe_result(lab) == (["pve3"], "latest", True)
+
+
+def test_host_that_returns_during_the_recovery_gets_no_older_twin(lab, home):
+    prepare(lab)
+    revivals = [lose_host(lab)]
+
+    def revive_once_set_aside(_arrival):
+        if revivals and VMID not in lab.snapshot()["vms"]:
+            revivals.pop()()
+
+    with lab.listening(revive_once_set_aside):
+        run = home.typing("y\nn\n", "recover")
+
+    assert (run.exit_code, revivals) == (1, []), run.text
+    assert f"The disks of {NAME} still exist" in run.text
+    assert "qmrestore" not in "".join(request.what for request in lab.requests())
+
+
+def test_restore_whose_host_goes_down_is_not_waited_for_and_is_repeated_later(lab, home, shared_clock):
+    prepare(lab)
+    lose_host(lab)
+    with killed_at_command("qmrestore"):
+        home(*RECOVER)
+    lab.shell("pve2", f"qm create {VMID} --lock create; pvesm alloc local-zfs {VMID} vm-{VMID}-cloudinit 4M")
+    lab.look(lambda state: [state.vms[VMID].config.pop(key) for key in set(state.vms[VMID].config) - {"lock"}])
+    began = shared_clock.now()
+
+    run = home("recover")
+
+    assert run.exit_code == 0, run.text
+    assert shared_clock.now() - began < 3600
+    assert describe_result(lab) == (["pve2"], "saved", True)
+
+
+def test_second_computer_takes_over_and_the_first_does_not_repeat_its_old_steps(lab, home, shared_clock, capsys):
+    prepare(lab)
+    lose_host(lab)
+    with killed_at_command("delete secret"):
+        home(*RECOVER)
+    folder = home.homelab.home / "second"
+    folder.mkdir()
+    second = SavedHome(lab, Homelab(lab, shared_clock, folder, capsys))
+    shared_clock.advance(7200)
+    assert "a recovery holds the lock" in second(*RECOVER).err
+
+    assert second("recover", "--abandon").exit_code == 0
+    run = second(*RECOVER)
+
+    assert run.exit_code == 0, run.text
+    home.env_file.write_text(second.env_file.read_text())
+    assert "No VM is known to be lost" in home("recover").out
+    assert describe_result(lab) == (["pve2"], "saved", True)
+    assert home().exit_code == 0
+
+
+def test_command_that_has_done_only_part_of_its_work_is_no_success(lab, home):
+    lose_host(lab)
+    lab.fault("on", do="error", method="POST", path="/nodes/pve2/qemu", status=500, times=1)
+
+    failed = home(*RECOVER)
+
+    assert (failed.exit_code, "has ended with exit code 3" in failed.err) == (1, True), failed.text
+    assert "the recovery is not finished" in home().err
+    assert home("recover").exit_code == 0
+    assert describe_result(lab) == (["pve2"], "", True)
