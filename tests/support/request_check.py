@@ -24,6 +24,8 @@ VOLUME_RESTORE = re.compile(
     r"(sudo -n )?(systemd-run --unit=homelab-unpack |unshare -m sh -c 'mount -t ext4 -o \"\$1\" )"
 )
 """Two fixed scripts, which get their values as arguments. real/test_volume_restore.py runs them with odd names."""
+STREAMED_RESTORE = re.compile(r"(sudo -n )?bash -o pipefail -c 'ssh .* \| qmrestore - ")
+"""test_recover_acts.py runs this line with odd names."""
 
 
 def shell_findings(requests: Iterable[Request]) -> list[str]:
@@ -45,7 +47,7 @@ def _is_one_program(line: str) -> bool:
         return False
     is_own_script = words[-2:-1] == ["sh"] and words[-1].startswith(OWN_SCRIPTS)
     is_for_shell = any(word.rpartition("/")[2] in SHELLS for word in words) and not is_own_script
-    if NIGHTLY_BACKUP.match(line) or VOLUME_RESTORE.match(line):
+    if NIGHTLY_BACKUP.match(line) or VOLUME_RESTORE.match(line) or STREAMED_RESTORE.match(line):
         is_for_shell = False
     return line == shlex.join(words) and not is_for_shell
 
