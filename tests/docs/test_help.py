@@ -67,7 +67,7 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
         ("phone", "https://ntfy.sh/TOPIC"),
         ("hung", "homelab restart NAME"),
         ("All my servers were rolled back; what now?", "--from-server"),
-        ("recover", "homelab restore latest"),
+        ("recover", "usage: homelab recover"),
         ("migrating", "VM_CPU_TYPE"),
         ("slow etcd", "SLOG"),
         ("ha", "`ha-manager"),

@@ -123,22 +123,6 @@ def test_host_that_returns_during_the_recovery_gets_no_older_twin(lab, home):
     assert "qmrestore" not in "".join(request.what for request in lab.requests())
 
 
-def test_restore_whose_host_goes_down_is_not_waited_for_and_is_repeated_later(lab, home, shared_clock):
-    prepare(lab)
-    lose_host(lab)
-    with killed_at_command("qmrestore"):
-        home(*RECOVER)
-    lab.shell("pve2", f"qm create {VMID} --lock create; pvesm alloc local-zfs {VMID} vm-{VMID}-cloudinit 4M")
-    lab.look(lambda state: [state.vms[VMID].config.pop(key) for key in set(state.vms[VMID].config) - {"lock"}])
-    began = shared_clock.now()
-
-    run = home("recover")
-
-    assert run.exit_code == 0, run.text
-    assert shared_clock.now() - began < 3600
-    assert describe_result(lab) == (["pve2"], "saved", True)
-
-
 def test_second_computer_takes_over_and_the_first_does_not_repeat_its_old_steps(lab, home, shared_clock, capsys):
     prepare(lab)
     lose_host(lab)

@@ -8,6 +8,7 @@ from homelab.context import Context, schedule_control
 from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.errors import Failed, Refused, join_hints, or_none, run_hint
 from homelab.model.recovery_step import Act, ActKind
+from homelab.operations import runner
 from homelab.operations.recover import acts, other_backups
 from homelab.recovery.wording import word_act
 from homelab.runtime.invocation import command
@@ -33,7 +34,10 @@ def advance(context: Context, *, has_run_command: bool) -> Act | Halt:
         raise Failed(
             "the recovery has stopped", "it was given up", run_hint("To plan it again, run:", command("recover"))
         )
-    context.cluster_lock.acquire()  # it is released with the context, once the recovery no longer needs it
+    return runner.run_under_lock(context, partial(_advance, context, progress, has_run_command=has_run_command))
+
+
+def _advance(context: Context, progress: Progress, *, has_run_command: bool) -> Act | Halt:
     if has_run_command or _has_next_act_happened(context, progress):
         progress = _record_success(context, progress)
 
