@@ -14,6 +14,7 @@ PARTLY = 3
 VARYING = re.compile(
     r"\d{4}[-_]\d\d[-_]\d\d(?:[T-][\d_-]{8})?"  # a date, or the time in a file's name
     r"|(?:\.\d+)?\.log\b"  # a log gets a number if another run began in the same second
+    r"|(?<=-homelab-)[\da-f]{8}"  # the beginning of a VM's UUID, in the name of its nightly backup
     r"|<?\b\d+[dhms](?:\s+\d+[hms])?\b"  # a duration
     r"|\bBC:24:11:[\dA-F:]{8}|\bfe80:[\da-f:]+"  # a random MAC, or the address that comes from it
 )

@@ -79,7 +79,8 @@ def test_failed_restore_stops_the_recovery_and_the_schedule_until_an_older_backu
     home.tick(50, every=25)
     assert home.taken() == []
     home.tick(50, every=25)
-    assert ["a recovery has been unfinished" in message.text for message in home.taken()] == [True]
+    (alert,) = home.taken()
+    assert "recovery has been unfinished" in f"{alert.title} {alert.text}"
     assert lab.snapshot()["vms"].keys() == vms.keys()
 
     assert home.laptop("recover", "--backup", older, typed="n\n").exit_code == 1, "the first answer is too old"
@@ -98,6 +99,7 @@ def test_host_that_returns_after_a_kill_keeps_its_newer_disks_but_not_its_etcd_m
         home(*RECOVER)
     revive()
     wait_five_minutes(lab)
+    wait_five_minutes(lab)  # no VM is rebuilt on a host that has just booted
 
     assert "--yes" in home("recover").err, "another plan needs another answer"
     run = home(*RECOVER)
@@ -120,7 +122,7 @@ def test_host_that_returns_during_the_recovery_gets_no_older_twin(lab, home):
 
     assert (run.exit_code, revivals) == (1, []), run.text
     assert f"The disks of {NAME} still exist" in run.text
-    assert "qmrestore" not in "".join(request.what for request in lab.requests())
+    assert "qmrestore" not in "".join(request.what for request in lab.requests)
 
 
 def test_second_computer_takes_over_and_the_first_does_not_repeat_its_old_steps(lab, home, shared_clock, capsys):
