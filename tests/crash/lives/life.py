@@ -268,13 +268,14 @@ class Life:
         if untold := self.oracle.phone.list_untold(errors, self.stage.arena.clock.now()):
             raise Failure("stale all-clear", f"the newest message says healthy again, but for 20 minutes {untold[0]}")
         if self.home.is_scheduler_up():
-            self._check_outage_is_told()
+            self._check_outage_is_told(said)
         return said
 
-    def _check_outage_is_told(self) -> None:
+    def _check_outage_is_told(self, said: Said) -> None:
         """The owner hears of an outage that they have not caused with `stop`, and of its end."""
         is_down = not (self.lab.vitals().has_quorum or self._parked)
-        is_whole = self.home.is_everything_working() and not self._full_disks
+        # An API that times out leaves every node Ready, and only the run's exit code shows it.
+        is_whole = self.home.is_everything_working() and not self._full_disks and said.exit_code == 0
         self.stage.events["scheduled run during an outage"] += is_down
         now = self.stage.arena.clock.now()
         if untold := self.oracle.phone.judge_outage(is_down=is_down, is_whole=is_whole, now=now):
