@@ -17,7 +17,7 @@ from homelab.model import TAG_UNFINISHED, Action, K3sFacts, NodeFacts, NodePlan,
 from homelab.model.settings import NodeConfig
 from homelab.planning.specification.vm_spec import choose_vmid
 from homelab.recovery.surviving_copies import SurvivingCopies, describe_copy, find_backup, list_copies_of_deleted
-from homelab.runtime.invocation import cite_help, command
+from homelab.runtime.invocation import command
 from homelab.runtime.thread_pool import ThreadPool
 from homelab.state.records import seen_vms
 from homelab.state.trust_store import ClusterStore
@@ -139,8 +139,7 @@ def _describe_replacement(deleted: DeletedVm, claims: list[str], now: float) -> 
     """Return the warning that the new VM is empty, with the copies from which its data could come back."""
     lost = f"the data of {', '.join(claims)}" if claims else "the data of the VM that it replaces"
     results = deleted.describe_search(now)
-    procedure = cite_help("Get one volume back")
-    cure = f"To bring a volume back, follow {procedure}." if deleted.copies.found else ""
+    cure = run_hint("To see what can come back, run:", command("restore-volume")) if deleted.copies.found else ""
     return Problem(f"the new {deleted.block.vm_name} is empty, and lacks {lost}", results.removesuffix("."), cure)
 
 

@@ -1,7 +1,7 @@
 """Keeps the schedule from starting apps on empty volumes while their data can still come back. Read-only."""
 
 from homelab.context import Context
-from homelab.errors import Failed, Problem, join_hints, run_hint
+from homelab.errors import Failed, Problem, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.model import Action, Facts, NodePlan, Plan
 from homelab.recovery import deleted_vms
@@ -44,8 +44,5 @@ def _may_have_had_data(reader: DataReader, name: str) -> bool:
 def _leave_to_owner(node_plan: NodePlan) -> NodePlan:
     name = node_plan.config.vm_name
     why = "scheduled runs do not replace it, because its apps would start without their data"
-    cure = join_hints(
-        run_hint("To bring it back, run:", command("recover")),
-        run_hint("To do without that data and create an empty VM instead, run:", command("run", name)),
-    )
+    cure = run_hint("To bring it back, or to choose an empty VM, run:", command("recover"))
     return NodePlan(node_plan.facts, Action.NOTHING, why, Problem(f"VM {name} is missing", why, cure))

@@ -26,20 +26,23 @@ def lose_vm_with_a_volume(lab):
     return archive
 
 
-def test_schedule_gives_a_deleted_agent_another_vmid_and_names_its_volume_and_backup(lab, quick_start):
+def test_deleted_agent_is_left_to_the_owner_whose_run_gives_it_another_vmid_and_names_its_volume(lab, quick_start):
     home = quick_start("healthy")
+    home.must()
     home.tick()
     archive = lose_vm_with_a_volume(lab)
     status = home.laptop("recover", "--dry-run")
     assert f"qmrestore {archive} 102" in status.out, status.text
     home.taken()
 
-    home.tick(120, every=30, until=lambda: len(lab.snapshot()["vms"]) == 3)
+    home.tick(120, every=30)
+    assert len(lab.snapshot()["vms"]) == 2
+    assert any("homelab recover" in message.text for message in home.taken())
+    run = home.must("run", NAME)
 
     vmid, _ = vm_on(lab, "pve3")
     assert archive in back_up(lab, vmid, nights=3)
-    (message,) = (message for message in home.taken() if "is empty" in f"{message.title} {message.text}")
-    assert "default/web-0-data" in f"{message.title} {message.text}" and archive in message.text
+    assert "is empty, and lacks the data of default/web-0-data" in run.text and archive in run.text
 
 
 def test_last_backup_of_a_fixed_vmid_outlasts_the_backups_of_the_empty_vm(lab, homelab):

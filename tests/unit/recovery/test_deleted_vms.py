@@ -466,7 +466,7 @@ def test_plan_points_to_the_way_back_and_a_run_that_creates_the_empty_vm_to_its_
 
     (warning,) = deleted_vms.list_warnings(run, Mock(), plan)
 
-    assert (warning.cure.endswith(" recover"), "Get one volume back" in warning.cure) == (is_dry_run, not is_dry_run)
+    assert (warning.cure.endswith(" recover"), "restore-volume" in warning.cure) == (is_dry_run, not is_dry_run)
 
 
 def persistent_volume(claim, node, **source):
