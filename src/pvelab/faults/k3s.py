@@ -29,12 +29,12 @@ PODS = ("plain", "bare", "scratch", "budget", "local-path", "stuck")
 
 
 @FAULTS.add("pod-on")
-def pod_on(site: Site, node: str, kind: str = "plain", pod: str = "web-0") -> None:
+def pod_on(site: Site, node: str, kind: str = "plain", pod: str = "web-0", replaced: int = 1) -> None:
     """A user's pod runs on a k3s node, in the default namespace.
 
     kind: plain (owned by a ReplicaSet), bare (no controller, so drain needs --force), scratch (has an emptyDir), budget
     (a disruption budget forbids its eviction), local-path (owned by a StatefulSet, with the volume POD-data on the
-    node's disk), stuck (a finalizer prevents its deletion).
+    node's disk), stuck (a finalizer prevents its deletion). With replaced=0, deleting it stands for deleting its app.
     """
     store = site.first_cluster().store
     found = store.find("nodes", node)
@@ -47,7 +47,7 @@ def pod_on(site: Site, node: str, kind: str = "plain", pod: str = "web-0") -> No
         raise UnknownChoice(f"there is a pod {pod} already: give pod=another name")
     owner = {"bare": "", "local-path": "StatefulSet"}.get(kind, "ReplicaSet")
     document = new_pod(pod, "default", owner, f"{pod}-owner" if owner else "")
-    for reference in document["metadata"].get("ownerReferences", []):
+    for reference in document["metadata"].get("ownerReferences", []) if replaced else ():
         reference["uid"] = LIVE_OWNER
     run_on(document, found, site.clock.now())
     if kind == "scratch":

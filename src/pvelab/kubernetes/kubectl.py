@@ -294,13 +294,20 @@ async def _delete(call: Call) -> None:
     for name in names:
         if "--ignore-not-found" in call.options and not store.find(kind.key, name, place):
             continue
+        uid = _find_uid(call, kind, name)
         kube_api.delete(call.cluster, kind, name, place)
         call.process.print(f'{kind.shown} "{name}" deleted')
-        while call.options.get("--wait") != "false" and store.find(kind.key, name, place):
+        while call.options.get("--wait") != "false" and _find_uid(call, kind, name) == uid:
             if left_s <= 0:
                 raise KubectlError(f"error: timed out waiting for the condition on {kind.qualified}/{name}")
             await call.guest.clock.sleep(_LOOK_S)
             left_s -= _LOOK_S
+
+
+def _find_uid(call: Call, kind: Kind, name: str) -> str | None:
+    """Return None if the object is gone. The successor of a StatefulSet's pod has its name, but another UID."""
+    found = call.cluster.store.find(kind.key, name, call.place(kind))
+    return str(found["metadata"].get("uid")) if found else None
 
 
 async def _annotate(call: Call) -> None:

@@ -37,7 +37,7 @@ def test_restore_lists_what_the_backup_left_out(lab, homelab):
 def test_resumed_rollback_blocks_and_lists_a_volume_that_was_deleted_since_the_backup(lab, homelab):
     home = SavedHome(lab, homelab)
     for pod in ("db-0", "web-0"):
-        home.add_volume(FIRST, pod)
+        home.add_volume(FIRST, pod, replaced=0)
     home.save()
     lab.shell(FIRST, f"k3s kubectl delete pod db-0 -n default; rm -rf {volume_of('db-0')}")
     assert "db-0-data" in home.restore("--rollback", "--dry-run").out

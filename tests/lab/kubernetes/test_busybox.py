@@ -106,7 +106,7 @@ def test_deleted_pod_of_a_fault_gets_a_successor_from_its_controller(lab, kind, 
     lab.fault("pod-on", node="k3s-server", kind=kind)
     (first,) = list_pods(lab)
 
-    lab.shell("k3s-server", "kubectl delete pod web-0 -n default --ignore-not-found --wait=false")
+    lab.shell("k3s-server", "kubectl delete pod web-0 -n default --ignore-not-found")
 
     pods = list_pods(lab)
     assert first not in pods and list(pods.values()) == ["Running"] * successors

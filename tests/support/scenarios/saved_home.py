@@ -66,9 +66,9 @@ class SavedHome:
         vms = {vm["config"]["name"]: (vmid, vm) for vmid, vm in self.lab.snapshot()["vms"].items()}
         return {name: (vmid, vm["config"]["net0"], address(self.lab, name)) for name, (vmid, vm) in vms.items()}
 
-    def add_volume(self, vm, pod):
+    def add_volume(self, vm, pod, **options):
         """A pod with a volume that holds a file."""
-        self.lab.fault("pod-on", node=vm, kind="local-path", pod=pod)
+        self.lab.fault("pod-on", node=vm, kind="local-path", pod=pod, **options)
         self.lab.shell(vm, f"mkdir -p {volume_of(pod)}; echo precious > {volume_of(pod)}/file")
 
     def save_vms(self, *nodes):
