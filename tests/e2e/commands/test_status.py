@@ -230,7 +230,7 @@ def test_lost_cluster_is_named_first_and_without_its_symptoms(homelab, lab):
 
     assert (run.exit_code, run.err) == (1, "")
     assert run.out.startswith("The cluster is gone")
-    assert re.findall("homelab (.*)", without_commands(run.out)) == ["restore latest"]
+    assert re.findall("homelab (.*)", without_commands(run.out)) == ["recover"]
     assert "SSH" not in run.out
 
 
