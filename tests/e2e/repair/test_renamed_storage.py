@@ -77,7 +77,7 @@ def test_vm_whose_storage_is_permanently_lost_is_created_again_with_the_suggeste
     run = homelab(**ON_SSD)
 
     assert (run.exit_code, uuids(lab)) == (3, before), run.text
-    (move,) = re.findall(r"root@\S+ (mv .*)", homelab("status", **ON_SSD).out)
+    (move,) = re.findall(r"root@\S+ (mv .*)", homelab("recover", "--dry-run", **ON_SSD).out)
     lab.shell("pve3", move)
     until_not_ready(lab, "k3s-vm-pve3")
     (removal,) = re.findall(r"kubectl delete node .+", homelab(**ON_SSD).err)  # this computer has never seen the VM
@@ -90,7 +90,7 @@ def test_added_disk_on_a_removed_storage_is_only_detached(lab, homelab):
     lab.shell("pve3", f"{NEW_SSD}; qm set 102 --scsi1 ssd:10; qm stop 102; pvesm remove ssd")
     disks = lab.snapshot()["volumes"]
 
-    (detach,) = re.findall(r"root@\S+ (.*)", homelab("status").out)
+    (detach,) = re.findall(r"root@\S+ (.*)", homelab("recover", "--dry-run").out)
     lab.shell("pve3", detach)
 
     run = homelab("start", "pve3")

@@ -25,7 +25,6 @@ def test_status_doctor_and_the_notification_agree(lab, homelab, shared_clock, re
     assert list(views.list_disagreements()) == [], views
     assert [cause["kind"] for cause in views.status["causes"]] == before
     assert [cause["kind"] for cause in views.status_after["causes"]] == after
-    in_doctor = -1 if fault == "node-down" else 0  # its cure is a procedure, which comes last
-    for screen, position in ((views.doctor, in_doctor), ("\n".join(views.screens[0]), 0)):
-        assert unwrapped(screen.split("\n\n")[position]).startswith(views.status["causes"][0]["what"])
+    for screen in (views.doctor, "\n".join(views.screens[0])):
+        assert unwrapped(screen).startswith(views.status["causes"][0]["what"])
     assert "pve3  ok" not in views.doctor
