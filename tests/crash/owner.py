@@ -118,7 +118,7 @@ class Owner:
                 raise WrongTurn(f"`{RECOVER}` has failed")
             if not is_left:
                 self.steps.append(RECOVER)
-            text = left or str(run.text).partition("\nRecovered ")[2]
+            text = left or str(run.out).partition("\nRecovered ")[2]
         for step in list_steps(text):
             self.take(step)
 
