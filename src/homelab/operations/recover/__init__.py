@@ -1,1 +1,1 @@
-"""`homelab recover`: shows a way back, asks once, and performs its acts from a record in the journal."""
+"""`homelab recover`: shows how to get lost VMs back, asks once, and performs the steps that the journal records."""

@@ -1,4 +1,4 @@
-"""Shows the way back, refuses what is unsafe, and records the way that the owner has confirmed."""
+"""Shows how to recover, refuses what is unsafe, and records the steps that the owner has confirmed."""
 
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

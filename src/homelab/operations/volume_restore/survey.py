@@ -4,12 +4,13 @@ from dataclasses import dataclass
 
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
-from homelab.errors import Failed
+from homelab.errors import Failed, join_hints, run_hint
 from homelab.health_checker import VMHealthChecker
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.cluster.node_login import log_in_to_node
 from homelab.model import Facts, NodeFacts, VmFacts
 from homelab.operations.volume_restore.volumes import Volume, read_volumes
+from homelab.runtime.invocation import command
 from homelab.volume_backups.reader import ArchiveReader
 
 
@@ -33,7 +34,11 @@ class Survey:
         """Return a shell on this k3s node. Raise Failed unless it is Ready, because its data may not be mounted."""
         k3s_node = self.facts.k3s.node(name)
         if k3s_node is None or not k3s_node.is_ready:
-            raise Failed(f"cannot reach the volumes on {name}", "that k3s node is not Ready", "Repair it first.")
+            cure = join_hints(
+                run_hint("Repair it first. To see how, run:", command("status")),
+                "To copy the old files to this computer instead, add --to DIR.",
+            )
+            raise Failed(f"cannot reach the volumes on {name}", "that k3s node is not Ready", cure)
         return log_in_to_node(self.context, self.k3s.guests.connect, k3s_node, self._map_managed().get(name))
 
     def _map_managed(self) -> dict[str, NodeFacts]:

@@ -169,7 +169,8 @@ def test_node_that_is_not_ready_and_a_missing_backup_or_answer_are_refused_early
     home.contents.clear()
     assert f"no backup of {FIRST}" in home.fail()
     home.members = [home.members[0]._replace(is_ready=False)]
-    assert ("is not Ready" in home.fail(), home.host.lines) == (True, [])
+    text = home.fail()
+    assert ("is not Ready" in text, "--to DIR" in text, home.host.lines) == (True, True, [])
 
 
 @pytest.mark.parametrize(
