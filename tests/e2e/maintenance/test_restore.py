@@ -98,6 +98,12 @@ def test_cluster_comes_back_from_the_file_alone_and_pods_wait_for_their_volumes(
     assert (home.phase("db-0"), home.phase("web-0")) == ("Pending", "Pending")
 
     with_data, _, _, empty = lines_for_vm(run.err)
+    lab.shell(FIRST, f"{with_data} || true")  # too early, as there is no copy yet
+    home.let_pods_try_again()
+
+    assert lab.shell(FIRST, f"stat -c %F {volume_of('db-0')}").startswith("regular")
+    assert home.phase("db-0") == "Pending"
+
     lab.shell(FIRST, f"mkdir {volume_of('db-0')}.new; echo copied > {volume_of('db-0')}.new/file; {with_data}")
     lab.shell(AGENT, empty)
     home.let_pods_try_again()
