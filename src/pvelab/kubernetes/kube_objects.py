@@ -15,7 +15,7 @@ Listener = Callable[[str, str, Document], None]
 """Called with the event type (ADDED, MODIFIED or DELETED), the kind's plural name and the object."""
 Key = tuple[str, str, str]
 """(Kind.key, namespace, name)."""
-_EVENT_FIELDS = ("involvedObject.kind", "involvedObject.name", "involvedObject.namespace", "involvedObject.uid")
+_EVENT_FIELDS = ("reason", *(f"involvedObject.{name}" for name in ("kind", "name", "namespace", "uid")))
 FIELDS = ("metadata.name", "metadata.namespace", "spec.nodeName", "status.phase", *_EVENT_FIELDS)
 """What a field selector may ask for."""
 DEFINITIONS = "customresourcedefinitions"

@@ -5,6 +5,7 @@ import shlex
 
 import pytest
 
+from pvelab.demo.volume import CONTENT, format_app
 from support.scenarios import world
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.nights import DAY_S, pass_nights
@@ -102,6 +103,25 @@ def test_volume_of_an_adopted_vm_comes_back_from_a_partition_of_its_only_disk(la
     run = homelab("restore-volume", CLAIM, "--yes")
 
     assert (run.exit_code, read_files(lab), list_scratch(lab)) == (0, RESTORED, []), run.text
+
+
+def test_status_prints_the_command_for_a_pod_that_waits_for_its_deleted_directory(lab, homelab):
+    server, minutes = "k3s-vm-pve1", "sleep 20; " * 6
+    lab.reset("healthy")
+    lab.shell(server, f"echo {shlex.quote(format_app('notes', NAME))} | kubectl create -f -; {minutes}")
+    directory = lab.shell(NAME, f"ls -d {STORAGE}/*_default_notes").strip()
+    back_up(lab)
+    lab.shell(NAME, f"rm -r {directory}")
+    lab.shell(server, "kubectl get pods -o name | grep notes- | xargs -r kubectl delete --wait=false")
+    lab.shell(server, f"{minutes} sleep 600")
+
+    status = homelab("status")
+    assert f"the directory of its volume default/notes is gone from {NAME}" in status.text
+    (line,) = (line for line in status.text.splitlines() if "restore-volume" in line)
+    run = homelab(*shlex.split(line[line.index("restore-volume") :]), "--yes")
+
+    assert (run.exit_code, lab.shell(NAME, f"cat {directory}/note.txt")) == (0, f"{CONTENT}\n"), run.text
+    assert "is gone" not in homelab("status").text
 
 
 def test_pod_without_a_controller_and_a_host_path_are_refused_and_the_printed_command_copies_them(lab, homelab):

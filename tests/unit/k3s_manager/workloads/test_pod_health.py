@@ -4,8 +4,9 @@ import pytest
 
 from homelab.errors import Misunderstood
 from homelab.k3s_manager.workloads.pod_health import (
+    FAILED_MOUNTS,
+    PENDING_PODS,
     SYSTEM_PODS,
-    UNSCHEDULED_PODS,
     VOLUMES,
     find_stranded_pods,
     find_stuck_nodes,
@@ -85,6 +86,12 @@ def test_malformed_pod_fails_the_check():
         stuck({})
 
 
+def volume(volume_on=("a",)):
+    terms = [{"matchExpressions": [{"key": HOST_NAME, "operator": "In", "values": [name]}]} for name in volume_on]
+    spec = {"claimRef": {"namespace": "shop", "name": "data"}, "local": {"path": "/srv/db"}}
+    return {"spec": spec | {"nodeAffinity": {"required": {"nodeSelectorTerms": terms}}}}
+
+
 def stranded(for_s=900, reason="Unschedulable", claim="data", volume_on=("a",), **node):
     condition = {"type": "PodScheduled", "reason": reason, "lastTransitionTime": format_time(NOW - for_s)}
     pod = {
@@ -92,10 +99,7 @@ def stranded(for_s=900, reason="Unschedulable", claim="data", volume_on=("a",), 
         "spec": {"volumes": [{"persistentVolumeClaim": {"claimName": claim}}]},
         "status": {"conditions": [condition]},
     }
-    terms = [{"matchExpressions": [{"key": HOST_NAME, "operator": "In", "values": [name]}]} for name in volume_on]
-    affinity = {"required": {"nodeSelectorTerms": terms}}
-    volume = {"spec": {"claimRef": {"namespace": "shop", "name": "data"}, "nodeAffinity": affinity}}
-    return find_stranded_pods({UNSCHEDULED_PODS: [pod], VOLUMES: [volume]}.get, nodes(**node), NOW)
+    return find_stranded_pods({PENDING_PODS: [pod], VOLUMES: [volume(volume_on)]}.get, nodes(**node), NOW)
 
 
 def test_pod_that_the_node_of_its_volume_does_not_accept_is_reported():
@@ -119,3 +123,37 @@ NOT_STRANDED = {
 @pytest.mark.parametrize("situation", NOT_STRANDED.values(), ids=list(NOT_STRANDED))
 def test_pod_that_waits_for_another_reason_is_not_stranded(situation):
     assert stranded(**situation) == []
+
+
+NO_DIRECTORY = 'MountVolume.NewMounter initialization failed for volume "pvc-1" : path "/srv/db" does not exist'
+
+
+def unmounted(message=NO_DIRECTORY, uid="1", **node):
+    pod = {
+        "metadata": {"name": "db-0", "namespace": "shop", "uid": "1"},
+        "spec": {"nodeName": "a", "volumes": [{"persistentVolumeClaim": {"claimName": "data"}}]},
+        "status": {},
+    }
+    event = {"involvedObject": {"uid": uid}, "message": message}
+    objects = {PENDING_PODS: [pod], VOLUMES: [volume()], FAILED_MOUNTS: [event]}
+    return find_stranded_pods(objects.get, nodes(**node), NOW)
+
+
+def test_pod_whose_volume_has_lost_its_directory_leads_to_the_restore():
+    [finding] = unmounted()
+
+    assert (finding.key, finding.label) == ("pod-stranded:shop/data", "a")
+    assert finding.problem.cure.endswith(" restore-volume shop/data")
+
+
+NOT_LOST = {
+    **OUT_OF_SERVICE,
+    "an-earlier-pod-of-that-name": {"uid": "0"},
+    "another-directory": {"message": NO_DIRECTORY.replace("/srv/db", "/srv/db2")},
+    "a-missing-secret": {"message": 'MountVolume.SetUp failed for volume "key" : secret "key" not found'},
+}
+
+
+@pytest.mark.parametrize("situation", NOT_LOST.values(), ids=list(NOT_LOST))
+def test_other_failed_mount_is_no_lost_volume(situation):
+    assert unmounted(**situation) == []
