@@ -41,7 +41,9 @@ def run(context: Context) -> int:
 
     now = context.clock.now()
     claim_rows = [_format_claim(volume, backups, now, is_known=is_known) for volume in volumes]
-    _print_table(report, ("CLAIM", "NODE", "NEWEST BACKUP"), claim_rows, "The cluster has no claims.")
+    _print_table(
+        report, ("CLAIM", "NODE", "NEWEST BACKUP"), claim_rows, "The cluster has no claims." if is_known else ""
+    )
     backup_rows = [(format_rough_duration(now - one.saved_at), one.node, one.row.volume) for one in backups]
     _print_table(report, ("AGE", "NODE", "BACKUP"), backup_rows, "Proxmox has no backup of its VMs.")
     _print_table(report, ("NODE", "SET ASIDE"), set_aside, "")

@@ -72,7 +72,7 @@ def read_volumes(context: Context, k3s: K3sManager, k3s_facts: K3sFacts) -> dict
     return dict(sorted(volumes.items()))
 
 
-def select_volume(volumes: Sequence[Volume], name: str, *, has_backup: bool) -> Volume:
+def select_volume(volumes: Sequence[Volume], name: str, *, has_backup: bool, is_k3s_known: bool) -> Volume:
     """Return the volume that the user has named. Raise Failed if no backup of a VM can have its files.
 
     If the user has chosen a backup (`has_backup`), it may have a claim that nothing else remembers.
@@ -84,6 +84,12 @@ def select_volume(volumes: Sequence[Volume], name: str, *, has_backup: bool) -> 
     volume = next((volume for volume in volumes if volume.claim == name), None)
     if volume is None and has_backup:
         return Volume(name, "", "")
+    if volume is None and not is_k3s_known:
+        cure = join_hints(
+            run_hint("To see why, run:", command("status")),
+            "To copy its old files to this computer meanwhile, choose a backup with --from, and add --to DIR.",
+        )
+        raise CannotBegin(f"cannot look up the claim {name}", "k3s does not answer", cure)
     if volume is None:
         similar = difflib.get_close_matches(name, [volume.claim for volume in volumes], n=1)
         cure = join_hints(

@@ -49,7 +49,9 @@ def run(context: Context, request: Request) -> int:
         settle_unfinished(context, "restore-volume")
 
     survey = take_survey(context)
-    volume = select_volume(list(survey.volumes.values()), request.name, has_backup=request.backup_id != "")
+    known = list(survey.volumes.values())
+    has_backup = request.backup_id != ""
+    volume = select_volume(known, request.name, has_backup=has_backup, is_k3s_known=survey.facts.k3s.is_known)
     live = None if request.directory else _open_live_directory(survey, volume)
     candidates = search.list_candidates(survey, volume, request.backup_id)
     context.require_quorum()

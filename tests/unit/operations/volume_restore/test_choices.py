@@ -39,12 +39,17 @@ MOUNTS = (AgentFileSystem("/", 1, 2, 0), AgentFileSystem("/mnt/media", 1, 2, 1))
 def test_volume_is_selected_by_its_name_or_refused_with_advice(name, has_backup, expected):
     known = [PHOTOS, Volume("apps/big", "", "", driver=volumes.LONGHORN), Volume("apps/share", "", "", driver="nfs")]
     if isinstance(expected, Volume):
-        assert volumes.select_volume(known, name, has_backup=has_backup) == expected
+        assert volumes.select_volume(known, name, has_backup=has_backup, is_k3s_known=True) == expected
         return
 
     with pytest.raises(Failed) as refused:
-        volumes.select_volume(known, name, has_backup=has_backup)
+        volumes.select_volume(known, name, has_backup=has_backup, is_k3s_known=True)
     assert expected in refused.value.cure
+
+
+def test_claim_is_not_called_gone_while_k3s_does_not_answer():
+    with pytest.raises(Failed, match="k3s does not answer"):
+        volumes.select_volume([PHOTOS], "apps/other", has_backup=False, is_k3s_known=False)
 
 
 @pytest.mark.parametrize(

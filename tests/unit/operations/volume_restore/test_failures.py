@@ -346,6 +346,7 @@ def test_list_without_k3s_has_the_backups_and_a_warning(home, capsys):
 
     out, err = capsys.readouterr()
     assert (home.backup in out, "k3s does not answer" in err) == (True, True)
+    assert "no claims" not in out
 
 
 @pytest.mark.parametrize(
