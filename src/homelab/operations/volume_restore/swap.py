@@ -92,6 +92,11 @@ class LiveDirectory:
     def discard_staging(self) -> None:
         self._run(["rm", "-rf", "--one-file-system", self.staging])
 
+    def list_set_aside(self) -> list[str]:
+        """Return the directories into which earlier restores have moved this volume's files, the oldest first."""
+        prefix = self.volume.path + ASIDE_MARK
+        return [path for path in list_set_aside(self.shell, self.parent) if path.startswith(prefix)]
+
     def swap(self, now: float) -> str:
         """Put the staging directory in the volume's place. Return where the present files are, or "" without any."""
         path = self.volume.path

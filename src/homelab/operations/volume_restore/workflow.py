@@ -154,15 +154,17 @@ def _replace(survey: Survey, live: LiveDirectory, found: Found) -> None:
             live.discard_staging()
         raise
 
+    earlier = live.list_set_aside()
     volume_swaps.record_start(context.journal, volume_swaps.Swap(volume.claim, found.backup.row.volume))
     aside = live.swap(context.clock.now())
-    deleted = swap.delete_pods(survey.k3s, volume)
-    volume_swaps.record_end(context.journal, volume.claim)
-
     try:
+        deleted = swap.delete_pods(survey.k3s, volume)
+        volume_swaps.record_end(context.journal, volume.claim)
         with report.phase("Waiting for the pods", f"Restored {volume.claim}", is_result=True), report.at_work():
             swap.wait_for_successors(context, survey.k3s, volume.claim, deleted)
     finally:
+        if earlier:  # after an interrupted restore, the app's newest files are in one of these
+            report.say(f"Earlier restores have set its files aside in {', '.join(earlier)}.")
         if aside:
             report.say(f"The files that it had before are in {aside} on {volume.node}.")
         if aside and volume.node in survey.vms:

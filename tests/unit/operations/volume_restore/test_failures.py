@@ -198,6 +198,17 @@ def test_pod_without_a_controller_that_appears_during_the_copy_is_kept_and_remem
     assert volume_swaps.list_unfinished(home.context.journal) == []
 
 
+def test_failure_after_the_swap_names_every_directory_with_files_of_that_volume(home, capsys):
+    home.guest.answers[" find "] = ok(f"{PATH}.before-1\0{PATH}-other.before-1\0")
+    home.pods = [app_pod()]
+    home.server.kubectl.side_effect = Failed("the pod may not be deleted")
+
+    assert "may not be deleted" in home.fail()
+
+    out = capsys.readouterr().out
+    assert (out.count(f"{PATH}.before-1."), f"{PATH}.before-1970" in out, "-other" in out) == (1, True, False)
+
+
 @pytest.mark.parametrize(("uid", "expected"), [("1", "has not ended"), ("2", "0 of 1 pods are Ready")])
 def test_app_that_does_not_come_back_is_reported_with_the_place_of_its_files(home, capsys, uid, expected):
     home.pods = [app_pod("thumbnails")]
