@@ -15,6 +15,7 @@ from shlex import quote
 from typing import NamedTuple, Protocol
 
 from homelab.errors import ALTERNATIVELY, ChangedIdentity, HomelabError, Unreachable, join_hints, run_hint
+from homelab.runtime.decoding import NOT_UTF_8, decode_text
 from homelab.runtime.invocation import command
 
 # --- keys -------------------------------------------------------------------------------------------------------------
@@ -208,10 +209,18 @@ def _is_hash_of(pattern: str, name: str) -> bool:
         return False
 
 
-def read_entries(path: Path) -> Iterator[KnownHostsEntry]:
-    """Yield the host keys in a known_hosts file, or nothing if it cannot be read. Skips @cert-authority lines."""
+def _read_text(path: Path) -> str:
+    """Raises OSError, or Unreachable if the file cannot be decoded, because it may have a changed or revoked key."""
     try:
-        text = path.read_text(encoding="utf-8", errors="replace")
+        return decode_text(path.read_bytes(), "replace")
+    except UnicodeDecodeError:
+        raise Unreachable(f"cannot read {path}", f"the file {NOT_UTF_8}", "Save it as UTF-8.") from None
+
+
+def read_entries(path: Path) -> Iterator[KnownHostsEntry]:
+    """Yield the host keys in a known_hosts file, or nothing if it cannot be opened. Skips @cert-authority lines."""
+    try:
+        text = _read_text(path)
     except OSError:
         return
     for line in text.splitlines():
@@ -295,6 +304,9 @@ class KnownHosts:
         try:
             with self._lock:
                 self.writable.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                if self.writable.is_file() and b"\0" in self.writable.read_bytes():  # UTF-16 cannot take our line
+                    self.writable.write_text(_read_text(self.writable), encoding="utf-8")
+
                 last_byte = self.writable.read_bytes()[-1:] if self.writable.is_file() else b""
                 with self.writable.open("a", encoding="utf-8") as file:
                     file.write(line if last_byte in (b"", b"\n") else f"\n{line}")

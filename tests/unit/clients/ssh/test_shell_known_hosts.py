@@ -119,6 +119,30 @@ def test_key_is_added_on_a_line_of_its_own(tmp_path: Path) -> None:
     assert hosts.known("pve1", 22) == (KEY,)
 
 
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
+def test_file_with_a_byte_order_mark_verifies_its_keys_and_takes_a_new_one(tmp_path: Path, encoding: str) -> None:
+    hosts = known(tmp_path, "", accepts_new=True)
+    hosts.writable.write_bytes(f"\ufeffpve1 {KEY}\r\n".encode(encoding))
+
+    with pytest.raises(ChangedHostKey):
+        hosts.check("pve1", 22, OTHER)
+    hosts.check("pve2", 22, RSA)
+
+    assert (hosts.known("pve1", 22), hosts.known("pve2", 22)) == ((KEY,), (RSA,))
+
+
+def test_file_in_two_encodings_is_named_and_its_hosts_do_not_count_as_new(tmp_path: Path) -> None:
+    hosts = known(tmp_path, "", accepts_new=True)
+    content = f"pve1 {KEY}\r\n".encode("utf-16") + f"pve2 {RSA}\n".encode()
+    hosts.writable.write_bytes(content)
+
+    with pytest.raises(Unreachable) as raised:
+        hosts.check("pve1", 22, OTHER)
+
+    assert (str(hosts.writable) in raised.value.what, "mixes two encodings" in raised.value.why) == (True, True)
+    assert hosts.writable.read_bytes() == content
+
+
 def test_known_hosts_file_may_have_a_space_in_its_name(tmp_path: Path) -> None:
     (tmp_path / "My Keys").mkdir()
     file = tmp_path / "My Keys" / "known_hosts"
