@@ -80,6 +80,10 @@ class K3sGuests(RealGuests):
             self._discard(volume)
             _copy(self._copies[contents], self._place(volume))
 
+    def find_copy(self, contents: object) -> Path:
+        """Return the real content that belongs to a result of `read_disk`."""
+        return self._copies[contents]
+
     def _hold_still(self, volume: Volume) -> None:
         """Freeze the guest that uses a disk until the emulator's next step, in which it copies all of its disks."""
         for machine, real in self._real.items():
