@@ -114,7 +114,7 @@ def test_container_that_restarts_after_the_swap_still_writes_to_the_files_that_w
     cluster.wait_until(lambda: cluster.run(try_deletion, "is the policy gone?").exit_code == 0)
     resumed = cluster.follow(cluster.homelab("status"), "restore-volume", "--yes")
 
-    assert resumed.exit_code == 0, resumed.text
+    assert (resumed.exit_code, aside in resumed.text) == (0, True), resumed.text
     check_successor(ledger, saved)
     assert set(ledger.read(aside)) >= set(ledger.list_committed(old_pod))
 
@@ -124,11 +124,10 @@ def test_pod_that_waits_for_a_deleted_directory_starts_after_the_restore(ledger)
     saved = back_up(ledger)
     cluster.shell(FIRST, f"rm -r {ledger.find_directory()}")
     cluster.kubectl("delete", "pod", ledger.find_pod(), "--now")
-    cluster.wait_until(
-        lambda: "does not exist" in cluster.kubectl("get", "events", "--field-selector=reason=FailedMount")
-    )
+    cluster.wait_until(lambda: f"its volume {CLAIM} is gone" in cluster.homelab("status").text)
 
-    cluster.succeeds("restore-volume", CLAIM, "--yes")
+    restored = cluster.follow(cluster.homelab("status"), "restore-volume", "--yes")
 
+    assert restored.exit_code == 0, restored.text
     check_successor(ledger, saved)
     assert list_set_aside(ledger) == earlier
