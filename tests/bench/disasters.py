@@ -15,6 +15,10 @@ and the VM crashes. The schedule has to repair it, and no disk may have been del
 In the rows called default-HOME-LOSS-HOST, the owner has set up nothing beyond the quick start. The loss comes at 18:00.
 Each row says whether the app's file comes back, and how old it was then. It has to come back, and be at most a day old,
 unless the home's only drive has died.
+
+A loss or a default row also says how many steps were typed, whether the VMID was kept, and whether the schedule then
+repairs a crash. Its ratio compares the time until the last VM is Ready with the unavoidable time: the longest restore
+or import of a disk, one boot and one start of k3s. Time is simulated as for --repair. A ratio above 1.1 is SLOW.
 """
 
 import argparse
@@ -24,17 +28,22 @@ import sys
 from crash import default_homes, losses, only_host
 from crash.arena import Arena
 from crash.disasters import list_disasters, recover
-from crash.loss_rows import ROWS, Row
+from crash.loss_rows import ROWS
+from crash.stopwatch import Stopwatch
+
+AIM = 1.1
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", default="", metavar="REGEX", help="select disasters by their printed name")
     parser.add_argument("--steps", action="store_true", help="list the steps that recover a loss or the only host")
+    parser.add_argument("--interval", type=int, default=2, metavar="MINUTES", help="between the runs after a dead host")
+    parser.add_argument("--timeline", action="store_true", help="print every request of `recover` with its time")
     parser.add_argument("--output", action="store_true", help="print homelab's output for each loss")
 
 
 def main(arguments: argparse.Namespace) -> int:
-    """Try all disasters, and return 1 if the hints do not lead out of one."""
+    """Try all disasters, and return 1 if the hints do not lead out of one, or if that takes too long."""
     only = arguments.only
     exit_code = 0
     with Arena() as arena:
@@ -53,36 +62,46 @@ def main(arguments: argparse.Namespace) -> int:
             sys.stdout.writelines(f"          {step}\n" for step in steps if arguments.steps)
 
     for row in (one for one in ROWS if re.search(only, f"loss-{one}")):
-        result = losses.play(row)
-        exit_code |= bool(result.problems)
-        _report_loss(row, result, arguments)
+        stopwatch = Stopwatch()
+        result = losses.play(row, arguments.interval, stopwatch)
+        summary = f"loss-{row}: {result.verdict} ({row.way}), file: {result.file}, claim: {result.claim}"
+        notes = [f"offered: {result.offers}"] if result.verdict != "RIGHT" else []
+        notes += [f"afterwards: {result.aftermath}"] if result.aftermath else []
+        exit_code |= _report(summary, notes, result, stopwatch, arguments)
 
     for default in (one for one in default_homes.ROWS if re.search(only, f"default-{one}")):
-        outcome = default_homes.play(default)
-        exit_code |= bool(outcome.problems)
-        _report_default(default, outcome, arguments)
+        stopwatch = Stopwatch()
+        outcome = default_homes.play(default, stopwatch)
+        file = "lost" if outcome.age_s is None else f"{outcome.age_s / 3600:.0f} h old, from {outcome.source}"
+        exit_code |= _report(f"default-{default}: file: {file}", [], outcome, stopwatch, arguments)
     return exit_code
 
 
-def _report_loss(row: Row, result: losses.Result, arguments: argparse.Namespace) -> None:
-    summary = f"{result.verdict} ({row.way}), in {len(result.steps)} steps, file: {result.file}, claim: {result.claim}"
-    lines = [f"{'FAILED' if result.problems else 'ok':<7} loss-{row}: {summary}", *result.problems]
-    if result.aftermath:
-        lines.append(f"        afterwards: {result.aftermath}")
-    _write_lines(lines, result, arguments)
+def _report(
+    summary: str,
+    notes: list[str],
+    result: losses.Result | default_homes.Result,
+    stopwatch: Stopwatch,
+    arguments: argparse.Namespace,
+) -> int:
+    """Print one row, and return 1 if it has failed or is too slow."""
+    cells = [summary, f"typed: {len(result.steps)}"]
+    if ending := result.ending:
+        cells.append(f"VMID: {'kept' if ending.has_kept_vmids else f'{ending.old_vmids} to {ending.new_vmids}'}")
+        cells.append(f"crash: {'repaired' if ending.is_crash_repaired else 'not repaired'}")
+    if times := stopwatch.times:
+        cells.append(f"ratio: {times.ratio:.2f} ({times.ready_s:.0f} s / {times.unavoidable_s:.0f} s)")
+        cells.append(f"finished: {times.finished_s:.0f} s")
 
-
-def _report_default(row: default_homes.Row, result: default_homes.Result, arguments: argparse.Namespace) -> None:
-    file = "lost" if result.age_s is None else f"{result.age_s / 3600:.0f} h old, from {result.source}"
-    summary = f"in {len(result.steps)} steps, file: {file}"
-    lines = [f"{'FAILED' if result.problems else 'ok':<7} default-{row}: {summary}", *result.problems]
-    _write_lines(lines, result, arguments)
-
-
-def _write_lines(lines: list[str], result: losses.Result | default_homes.Result, arguments: argparse.Namespace) -> None:
+    is_slow = times is not None and times.ratio > AIM
+    state = "FAILED" if result.problems else "SLOW" if is_slow else "ok"
+    lines = [f"{state:<7} {'; '.join(cells)}", *(f"        {note}" for note in notes), *result.problems]
     if arguments.steps:
         lines += [f"          {step}" for step in result.steps]
+    if arguments.timeline:
+        lines += [f"{at:7.2f}  {what}" for at, what in stopwatch.timeline]
     if arguments.output:
         lines += result.transcript
     sys.stdout.writelines(f"{line}\n" for line in lines)
     sys.stdout.flush()
+    return int(state != "ok")

@@ -1,15 +1,56 @@
-"""Checks that the recovery from a dead host outlasts the next run, a reboot and an hour of scheduled runs."""
+"""Checks that a recovery lasts: a crash is repaired, and after a dead host, a reboot and the next runs do no harm."""
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 from crash.hints import HEALTHY
 from crash.owner import Owner
 from pvelab.lab import Lab
 from support.output import unwrapped
-from support.quick_start import is_host_up
+from support.quick_start import QuickStart, is_host_up
 from support.scenarios import world
 
 RESERVE_MIB = 2048
+
+
+class Ending(NamedTuple):
+    """What has become of the lost VMs."""
+
+    old_vmids: list[int]
+    new_vmids: list[int | None]
+    is_crash_repaired: bool
+
+    @property
+    def has_kept_vmids(self) -> bool:
+        return self.new_vmids == self.old_vmids
+
+    def list_problems(self, *, must_keep_vmids: bool) -> list[str]:
+        problems = [] if self.is_crash_repaired else ["The schedule does not repair a crash."]
+        if must_keep_vmids and not self.has_kept_vmids:
+            problems.append(f"The VMIDs are {self.new_vmids}, and not {self.old_vmids}.")
+        return problems
+
+
+def find_vmids(lab: Lab) -> dict[str, int]:
+    """Return the VMID of each VM on a host that is up, by its name."""
+    vms = lab.snapshot()["vms"].items()
+    return {vm["config"].get("name", ""): vmid for vmid, vm in vms if is_host_up(lab, vm["node"])}
+
+
+def crash_recovered_vm(home: QuickStart, lost: dict[str, int]) -> Ending:
+    """Crash the first of the `lost` VMs that is back, or else another one, and let the schedule run."""
+    lab = home.lab
+    members = world.ready_members(lab)
+    vmids = find_vmids(lab)
+    vmid = vmids[next(name for name in (*lost, *vmids) if name in members and name in vmids)]
+
+    def is_repaired() -> bool:
+        return lab.snapshot()["vms"][vmid]["status"] == "running" and world.ready_members(lab) == members
+
+    lab.power_off(vmid)
+    home.tick(8, every=4, until=is_repaired)
+    return Ending(list(lost.values()), [vmids.get(name) for name in lost], is_repaired())
 
 
 def play(owner: Owner, interval_minutes: int) -> tuple[str, list[str]]:

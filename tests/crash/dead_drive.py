@@ -6,7 +6,6 @@ from collections.abc import Iterator
 
 from crash.loss_rows import Loss, Row
 from pvelab.lab import GIB, Lab, StorageSpec
-from support.quick_start import QuickStart
 from support.scenarios import world
 
 DRIVE = StorageSpec("fast", "zfspool", ("images", "rootdir"), 900 * GIB)
@@ -51,26 +50,13 @@ def list_disks(lab: Lab) -> set[tuple[str, str]]:
     return {(place, volume) for place, volumes in places.items() for volume in volumes if "cloudinit" not in volume}
 
 
-def find_vmids(lab: Lab) -> dict[str, int]:
-    return {vm["config"]["name"]: vmid for vmid, vm in lab.snapshot()["vms"].items()}
-
-
-def check_recovery(home: QuickStart, row: Row, vmids: dict[str, int], disks: set[tuple[str, str]]) -> Iterator[str]:
-    """Plug an inactive drive in again, crash the VM, and yield what is wrong. The arguments are from after the loss."""
-    lab = home.lab
-    if find_vmids(lab) != vmids:
-        yield f"The VMIDs are {find_vmids(lab)}, and not {vmids}."
-    vmid = find_vmids(lab)[f"k3s-vm-{row.loss.hosts[0]}"]
+def check_disks(lab: Lab, row: Row, disks: set[tuple[str, str]]) -> Iterator[str]:
+    """Yield what is wrong once an inactive drive is back. `disks` is from after the loss."""
+    _, vm = next(one for one in lab.snapshot()["vms"].items() if one[1]["config"]["name"].endswith(row.loss.hosts[0]))
     keeps_one_disk = row.loss.is_joined and row.way == "proxmox-backup"
-    if not keeps_one_disk and "serial=homelab-data" not in str(lab.snapshot()["vms"][vmid]["config"]):
+    if not keeps_one_disk and "serial=homelab-data" not in str(vm["config"]):
         yield "The VM has no data disk."
 
-    lab.clear_faults()
-    lab.power_off(vmid)
-    home.tick(8, every=4)
-    status = home.laptop("status")
-    if lab.snapshot()["vms"][vmid]["status"] != "running" or not world.all_ready(lab):
-        yield f"The schedule does not repair a crash:\n{status.text}"
     has_old_disks = any(place == f"{row.loss.hosts[0]}/{DRIVE.name}" for place, _ in list_disks(lab))
     if row.loss.fate == "inactive" and not has_old_disks:
         yield "The drive has come back, but its disks were deleted."

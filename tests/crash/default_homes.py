@@ -16,10 +16,12 @@ from typing import NamedTuple
 
 import pytest
 
+from crash.aftermath import Ending, crash_recovered_vm
 from crash.arena import Arena
 from crash.disasters import check_schedule
 from crash.only_host import PROCEDURE
 from crash.owner import Owner, Step, WrongTurn
+from crash.stopwatch import Stopwatch
 from pvelab.lab import GIB, LOCAL, LOCAL_LVM, Lab, LabSpec, NodeSpec, StorageSpec
 from support.direct import send_requests_directly
 from support.homes import sparing_folder
@@ -102,16 +104,18 @@ class Result(NamedTuple):
     steps: list[str]
     problems: list[str]
     transcript: list[str]
+    ending: Ending | None = None
 
 
-def play(row: Row) -> Result:
+def play(row: Row, stopwatch: Stopwatch | None = None) -> Result:
     """Let two nights pass, cause the loss, and follow `status`."""
-    with Arena(HOMES[row.home]) as arena, _build_home(arena, row.home) as home:
+    clock = stopwatch.clock if stopwatch else None
+    with Arena(HOMES[row.home], clock) as arena, _build_home(arena, row.home) as home:
         lab = home.lab
         names = sorted(world.ready_members(lab))
         victim = next(vm for vm in _list_vms(lab, row.host) if vm.name in names)
         lost_at = _live(home, names)
-        owner = Owner(home)
+        owner = Owner(home, stopwatch=stopwatch)
         try:
             _strike(owner, row, victim)
             owner.follow_status()
@@ -128,7 +132,9 @@ def play(row: Row) -> Result:
             problems.append(f"{victim.name} has not come back with a file from the last day.")
         if evidence := check_schedule(home):
             problems.append(evidence)
-        return Result(age_s, _find_source(owner), owner.steps, problems, owner.transcript)
+        ending = crash_recovered_vm(home, {victim.name: victim.vmid})
+        problems += ending.list_problems(must_keep_vmids=row.has_copy)
+        return Result(age_s, _find_source(owner), owner.steps, problems, owner.transcript, ending)
 
 
 class _Vm(NamedTuple):

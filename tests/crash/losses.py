@@ -15,10 +15,12 @@ from dataclasses import dataclass
 import pytest
 
 from crash import aftermath, dead_drive
+from crash.aftermath import Ending
 from crash.arena import Arena
 from crash.disasters import check_schedule
 from crash.loss_rows import DEFAULT_RATIO, LATEST, NOTHING, Loss, Row
 from crash.owner import Owner, WrongTurn, run_kubectl
+from crash.stopwatch import Stopwatch
 from crash.ways_back import Offers, find_way, find_way_of_run
 from pvelab.lab import GIB, LOCAL, LOCAL_ZFS, LabSpec, NodeSpec, StorageSpec
 from support.direct import send_requests_directly
@@ -44,46 +46,54 @@ class Result:
     claim: str
     problems: list[str]
     transcript: list[str]
+    ending: Ending | None = None
     aftermath: str = ""
-    """What was measured after a dead host or drive."""
+    """What was measured after a dead host."""
 
 
-def play(row: Row, interval_minutes: int = 2) -> Result:
+def play(row: Row, interval_minutes: int = 2, stopwatch: Stopwatch | None = None) -> Result:
     """Compare the four answers to this loss, and then follow `status`. The interval is that of the last hour."""
+    with Arena(build_spec(row), stopwatch.clock if stopwatch else None) as arena:
+        with lose(arena, row) as (home, lost, alert):
+            vmids = set(arena.lab.snapshot()["vms"])
+            offers, transcript = _collect_offers(home, row.loss, alert)
+            if set(arena.lab.snapshot()["vms"]) == vmids:
+                owner = Owner(home, pastes=str(row) in PASTED, stopwatch=stopwatch)
+                return _follow_status(owner, row, lost, offers, transcript, interval_minutes)
+
+        with lose(arena, row) as (home, lost, _):  # the run has replaced a VM, so the owner starts from the loss again
+            owner = Owner(home, pastes=str(row) in PASTED, stopwatch=stopwatch)
+            return _follow_status(owner, row, lost, offers, transcript, interval_minutes)
+
+
+def build_spec(row: Row) -> LabSpec:
     ratios = {"cpu_ratio": row.loss.ratio, "memory_ratio": row.loss.ratio}
     storages = {host: (LOCAL, LOCAL_ZFS, NAS, *dead_drive.list_storages(row, host)) for host in row.loss.all_hosts}
     nodes = (
         NodeSpec(host, *HARDWARE[host], storages[host], disk_storage="local-zfs", **ratios)
         for host in row.loss.all_hosts
     )
-    with Arena(LabSpec(nodes=tuple(nodes))) as arena:
-        with _lose(arena, row) as (home, alert):
-            vmids = set(arena.lab.snapshot()["vms"])
-            offers, transcript = _collect_offers(home, row.loss, alert)
-            if set(arena.lab.snapshot()["vms"]) == vmids:
-                return _follow_status(home, row, offers, transcript, interval_minutes)
-
-        with _lose(arena, row) as (home, _):  # the run has replaced a VM, so the owner starts from the loss again
-            return _follow_status(home, row, offers, transcript, interval_minutes)
+    return LabSpec(nodes=tuple(nodes))
 
 
 # --- Before the owner looks -------------------------------------------------------------------------------------------
 
 
 @contextmanager
-def _lose(arena: Arena, row: Row) -> Iterator[tuple[QuickStart, str]]:
-    """Build the home, make its copies and let the loss happen. Yield the home and its first alert."""
+def lose(arena: Arena, row: Row) -> Iterator[tuple[QuickStart, dict[str, int], str]]:
+    """Build the home, make its copies and let the loss happen. Yield the home, the lost VMIDs and the first alert."""
     with pytest.MonkeyPatch.context() as patch:
         send_requests_directly(patch)
         with _build_home(arena, row.loss, patch) as home:
             if row.loss.on_drive:
                 dead_drive.arrange_disks(home.lab, row.loss)
             _make_copies(home, row)
+            lost = {f"k3s-vm-{host}": world.vm_on(home.lab, host)[0] for host in row.loss.hosts}
             _strike(home, row.loss)
             alert = _wait_for_alert(home)
             if row.loss.fate == "recreated":  # the first start waits five minutes for its ZFS volumes
                 home.tick(12, every=6)
-            yield home, alert
+            yield home, lost, alert
 
 
 @contextmanager
@@ -205,18 +215,20 @@ def _collect_offers(home: QuickStart, loss: Loss, alert: str) -> tuple[Offers, l
     return offers, [f"The alert:\n{alert}", f"$ homelab plan\n{plan}", f"$ homelab\n{run}"]
 
 
-def _follow_status(home: QuickStart, row: Row, offers: Offers, transcript: list[str], interval_minutes: int) -> Result:
+def _follow_status(
+    owner: Owner, row: Row, lost: dict[str, int], offers: Offers, transcript: list[str], interval_minutes: int
+) -> Result:
+    home = owner.home
     verdict = offers.judge(row.way)
     problems = [f"The right way is {row.way}, but homelab has {offers}."] if verdict == "WRONG" else []
-    vmids, disks = dead_drive.find_vmids(home.lab), dead_drive.list_disks(home.lab)
-    owner = Owner(home, pastes=str(row) in PASTED)
+    disks = dead_drive.list_disks(home.lab)
     try:
         owner.follow_status()
     except WrongTurn as turn:
         problems.append(f"The owner is stuck: {turn}.")
         return Result(offers, verdict, owner.steps, "?", "?", problems, [*transcript, *owner.transcript])
 
-    files = {host: _read_file(home, host) for host in row.loss.all_hosts}
+    files = {host: read_file(home, host) for host in row.loss.all_hosts}
     wanted = {host: row.file if host in row.loss.hosts else LATEST for host in files}
     if files != wanted:
         problems.append(f"The files are {files}, and not {wanted}.")
@@ -232,12 +244,16 @@ def _follow_status(home: QuickStart, row: Row, offers: Offers, transcript: list[
         figures, later_problems = aftermath.play(owner, interval_minutes)
         problems += later_problems
     if row.loss.on_drive:
-        problems += dead_drive.check_recovery(home, row, vmids, disks)
-        figures = f"the VMIDs are {sorted(dead_drive.find_vmids(home.lab).values())}"
-    return Result(offers, verdict, owner.steps, file, claim, problems, [*transcript, *owner.transcript], figures)
+        home.lab.clear_faults()  # an inactive drive comes back
+    ending = aftermath.crash_recovered_vm(home, lost)
+    problems += ending.list_problems(must_keep_vmids=bool(row.loss.on_drive) or row.file != NOTHING)
+    if row.loss.on_drive:
+        problems += dead_drive.check_disks(home.lab, row, disks)
+    transcript = [*transcript, *owner.transcript]
+    return Result(offers, verdict, owner.steps, file, claim, problems, transcript, ending, figures)
 
 
-def _read_file(home: QuickStart, host: str) -> str:
+def read_file(home: QuickStart, host: str) -> str:
     """Return the version of the file in the VM that was on this host, which may have been given up."""
     name = f"k3s-vm-{host}"
     if name not in world.ready_members(home.lab):

@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterator
+from contextlib import nullcontext
 from typing import NamedTuple
 
 from crash.hints import HEALTHY, OFFERS
+from crash.stopwatch import Stopwatch
 from pvelab.lab import Lab, SeedFailed
 from support.quick_start import QuickStart
 from support.scenarios import world
@@ -62,10 +64,12 @@ def run_kubectl(lab: Lab, line: str) -> str:
 class Owner:
     """Agrees to every question. `steps` has what was typed, and `transcript` also what was answered.
 
-    With `pastes`, the owner takes the steps of `recover --dry-run` instead of running `recover`.
+    With `pastes`, the owner takes the steps of `recover --dry-run` instead of running `recover`. A `stopwatch` times
+    that command.
     """
 
-    def __init__(self, home: QuickStart, *, pastes: bool = False) -> None:
+    def __init__(self, home: QuickStart, *, pastes: bool = False, stopwatch: Stopwatch | None = None) -> None:
+        self.stopwatch = stopwatch
         self.home = home
         self.pastes = pastes
         self.steps: list[str] = []
@@ -112,7 +116,8 @@ class Owner:
         """Read the steps, and paste them or run the command. Then do whatever it has left to the owner."""
         text = self._run_homelab("recover", "--dry-run").out
         if not self.pastes:
-            run = self._run_homelab("recover", typed="y\n")
+            with self.stopwatch.timing(self.home.lab) if self.stopwatch else nullcontext():
+                run = self._run_homelab("recover", typed="y\n")
             _, is_left, left = str(run.text).partition("only you can take")
             if run.exit_code and not is_left:
                 raise WrongTurn(f"`{RECOVER}` has failed")

@@ -95,14 +95,11 @@ class Stages:
         if machine is None:
             return
         units = [unit for name, unit in machine.systemd.units.items() if name.startswith("k3s")]
-        nodes = [node for cluster in world.guests.clusters.left for node in cluster.store.list("nodes")]
         stages = {
             "powered on": True,
             "booted": machine.cloud_init.status == "done",
             "k3s started": any(unit.active != "inactive" for unit in units),
-            "Ready": any(
-                kube_nodes.is_ready(node) and node["status"]["nodeInfo"]["bootID"] == machine.boot_id for node in nodes
-            ),
+            "Ready": is_node_ready(world, machine),
         }
         for stage, is_reached in stages.items():
             if is_reached:
@@ -116,6 +113,12 @@ class Stages:
         return import_s + boot_s + k3s_s
 
 
+def is_node_ready(world: World, machine: Any) -> bool:
+    """Return whether the machine has become a Ready node since it has booted."""
+    nodes = [node for cluster in world.guests.clusters.left for node in cluster.store.list("nodes")]
+    return any(kube_nodes.is_ready(node) and node["status"]["nodeInfo"]["bootID"] == machine.boot_id for node in nodes)
+
+
 @contextmanager
 def silent_addresses(lab: Lab, clock: OverlappingClock, on_timeout: Callable[[Any], None]) -> Iterator[None]:
     """Let a connection to an address that no machine has time out. The loopback interface would refuse it at once."""
@@ -124,7 +127,8 @@ def silent_addresses(lab: Lab, clock: OverlappingClock, on_timeout: Callable[[An
     def is_silent(host: str) -> bool:
         def addresses(world: World) -> set[str]:
             machines = filter(None, map(world.guests.machine_if_on, world.vms.values()))
-            return {machine.address for machine in (*machines, *world.nodes.values())}
+            hosts = (node for node in world.nodes.values() if node.is_up)
+            return {machine.address for machine in (*machines, *hosts)}
 
         return lab.network.is_for_machines(host) and host not in lab.look(addresses)
 
