@@ -25,6 +25,7 @@ import argparse
 import re
 import sys
 
+from bench.common.overhead import without_overhead
 from crash import default_homes, losses, only_host
 from crash.arena import Arena
 from crash.disasters import list_disasters, recover
@@ -42,6 +43,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--output", action="store_true", help="print homelab's output for each loss")
 
 
+@without_overhead()
 def main(arguments: argparse.Namespace) -> int:
     """Try all disasters, and return 1 if the hints do not lead out of one, or if that takes too long."""
     only = arguments.only
@@ -62,7 +64,7 @@ def main(arguments: argparse.Namespace) -> int:
             sys.stdout.writelines(f"          {step}\n" for step in steps if arguments.steps)
 
     for row in (one for one in ROWS if re.search(only, f"loss-{one}")):
-        stopwatch = Stopwatch()
+        stopwatch = Stopwatch(arguments.timeline)
         result = losses.play(row, arguments.interval, stopwatch)
         summary = f"loss-{row}: {result.verdict} ({row.way}), file: {result.file}, claim: {result.claim}"
         notes = [f"offered: {result.offers}"] if result.verdict != "RIGHT" else []
@@ -70,7 +72,7 @@ def main(arguments: argparse.Namespace) -> int:
         exit_code |= _report(summary, notes, result, stopwatch, arguments)
 
     for default in (one for one in default_homes.ROWS if re.search(only, f"default-{one}")):
-        stopwatch = Stopwatch()
+        stopwatch = Stopwatch(arguments.timeline)
         outcome = default_homes.play(default, stopwatch)
         file = "lost" if outcome.age_s is None else f"{outcome.age_s / 3600:.0f} h old, from {outcome.source}"
         exit_code |= _report(f"default-{default}: file: {file}", [], outcome, stopwatch, arguments)

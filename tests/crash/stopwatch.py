@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -35,6 +35,7 @@ class _Boot:
     boot_s: float = 0
     k3s_s: float = 0
     """The duration of its latest start of k3s, until its Node was Ready."""
+    has_booted: bool = False
     is_k3s_on: bool = False
     is_starting: bool = False
 
@@ -47,6 +48,8 @@ class Stopwatch:
     these steps side by side, so a second VM, a second boot and etcd's reset count against homelab.
     """
 
+    lists_requests: bool = False
+    """Whether the timeline has every request, which makes them slower."""
     clock: OverlappingClock = field(default_factory=OverlappingClock)
     times: Times | None = None
     timeline: list[tuple[float, str]] = field(default_factory=list)
@@ -72,7 +75,7 @@ class Stopwatch:
         with (
             patch("pvelab.proxmox.rules.disks.copy_parts", wraps=copy_parts) as copying,
             silent_addresses(lab, clock, lambda address: note(f"a connection to {address[0]} timed out")),
-            lab.listening(note_request),
+            lab.listening(note_request) if self.lists_requests else nullcontext(),
             clock.running(lambda: lab.look(self._watch)),
         ):
             yield
@@ -93,10 +96,11 @@ class Stopwatch:
             if name not in self._boots or self._boots[name].boot_id != machine.boot_id:
                 self._boots[name] = _Boot(machine.boot_id)
             boot = self._boots[name]
-            if machine.cloud_init.status != "done":
+            states = _list_k3s_states(machine)
+            boot.has_booted |= bool(states) or machine.cloud_init.status == "done"  # a restored k3s starts by itself
+            if not boot.has_booted:
                 boot.boot_s += passed_s
 
-            states = _list_k3s_states(machine)
             if states and not boot.is_k3s_on:
                 boot.is_starting, boot.k3s_s = True, 0
             boot.is_k3s_on = bool(states)
