@@ -1,4 +1,4 @@
-"""`homelab recover` after a dead host, when a step fails, the command is killed, or the host comes back."""
+"""`homelab recover` when a step fails, the command is killed, or the dead host or drive comes back."""
 
 import re
 from contextlib import suppress
@@ -7,11 +7,11 @@ import pytest
 
 from pvelab.lab import NotSettled
 from support.scenarios.harness import Homelab
-from support.scenarios.interruptions import killed_at_command
+from support.scenarios.interruptions import killed_at_command, left_over
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.one_disk import PHOTO, with_photo
 from support.scenarios.saved_home import SavedHome
-from support.scenarios.world import all_ready, k3s, voters
+from support.scenarios.world import all_ready, k3s, uuid_of, voters
 
 pytestmark = with_sparse_polling
 
@@ -47,6 +47,15 @@ def lose_host(lab):
     revive = lab.lasting_fault("node-down", node="pve3")
     wait_five_minutes(lab)
     return revive
+
+
+def lose_drive(lab):
+    """Move the VM to a second drive, which dies. Return the function that plugs it in again."""
+    lab.shell("pve3", "pvesm add dir ssd --path /mnt/ssd --content images --nodes pve3")
+    lab.shell("pve3", "; ".join(f"qm disk move {VMID} {slot} ssd --delete 1" for slot in ("scsi0", "scsi20")))
+    plug_in = lab.lasting_fault("drive-dies", node="pve3", storage="ssd")
+    wait_five_minutes(lab)
+    return plug_in
 
 
 def describe_result(lab):
@@ -127,7 +136,7 @@ def test_host_that_returns_during_the_recovery_gets_no_older_twin(lab, home):
 
 def test_second_computer_takes_over_and_the_first_does_not_repeat_its_old_steps(lab, home, shared_clock, capsys):
     prepare(lab)
-    lose_host(lab)
+    revive = lose_host(lab)
     with killed_at_command("delete secret"):
         home(*RECOVER)
     folder = home.homelab.home / "second"
@@ -144,6 +153,88 @@ def test_second_computer_takes_over_and_the_first_does_not_repeat_its_old_steps(
     assert "No VM is known to be lost" in home("recover").out
     assert describe_result(lab) == (["pve2"], "saved", True)
     assert home().exit_code == 0
+
+    revive()
+    wait_five_minutes(lab)
+    assert describe_result(lab) == (["pve2"], "saved", True), "a host that returns afterwards has no twin"
+
+
+@pytest.mark.parametrize("lose", [lose_host, lose_drive])
+def test_host_or_drive_that_returns_while_the_question_is_open_is_not_replaced(lab, home, lose):
+    prepare(lab)
+    bring_back = lose(lab)
+    uuid = uuid_of(lab.snapshot()["vms"][VMID])
+    returns = [bring_back]
+
+    def return_once_answered(arrival):
+        if returns and arrival.is_write:  # the first write takes the lock
+            returns.pop()()
+
+    with lab.listening(return_once_answered):
+        run = home.typing("y\nn\n", "recover")
+
+    assert (run.exit_code, returns) == (0, []), run.text
+    assert "No VM is known to be lost" in run.text
+    assert uuid_of(lab.snapshot()["vms"][VMID]) == uuid
+    wait_five_minutes(lab)
+    assert home("start", NAME, "--yes").exit_code == 0
+    assert describe_result(lab) == (["pve3"], "latest", True)
+
+
+def test_drive_that_returns_during_the_recovery_brings_its_newer_disks_back(lab, home):
+    prepare(lab)
+    returns = [lose_drive(lab)]
+
+    def return_once_set_aside(_arrival):
+        if returns and VMID not in lab.snapshot()["vms"]:
+            returns.pop()()
+
+    with lab.listening(return_once_set_aside):
+        run = home.typing("y\ny\n", "recover")
+
+    assert (run.exit_code, returns) == (0, []), run.text
+    assert "qmrestore" not in "".join(request.what for request in lab.requests)
+    assert describe_result(lab) == (["pve3"], "latest", True)
+
+
+def test_drive_that_returns_after_the_recovery_keeps_its_disks_and_changes_nothing(lab, home):
+    prepare(lab)
+    plug_in = lose_drive(lab)
+    assert home(*RECOVER).exit_code == 0
+    plug_in()
+
+    assert home().exit_code == 0
+    assert "No VM is known to be lost" in home("recover").out
+    assert describe_result(lab) == (["pve3"], "saved", True)
+    assert len(lab.snapshot()["volumes"]["pve3/ssd"]) == 2
+
+
+def test_restore_that_is_cut_by_a_reboot_of_its_host_leaves_no_disk_behind(lab, home):
+    prepare(lab)
+    assert home().exit_code == 0  # only a VM that this computer has seen can be missed
+    lab.shell("pve3", f"qm stop {VMID}; qm destroy {VMID}")
+    wait_five_minutes(lab)
+
+    def cut_the_restore(arrival):
+        if "qmrestore" in arrival.command_line:
+            lab.later(1, lambda: lab.fault("node-down", node="pve3"))
+
+    with lab.listening(cut_the_restore):
+        failed = home(*RECOVER)
+    assert failed.exit_code == 1, failed.text
+    lab.clear_faults()
+    for _ in range(3):  # no VM is rebuilt on a host that has just booted
+        wait_five_minutes(lab)
+    assert [volume for volumes in left_over(lab).values() for volume in volumes if f"vm-{VMID}-disk" in volume]
+
+    run = home(*RECOVER)
+
+    assert run.exit_code == 0, run.text
+    assert describe_result(lab) == (["pve3"], "saved", True)
+    disks = [
+        volume for volumes in lab.snapshot()["volumes"].values() for volume in volumes if f"vm-{VMID}-disk" in volume
+    ]
+    assert len(disks) == 3, "the data disk, and the OS disks before and after the rebuild"
 
 
 def test_command_that_has_done_only_part_of_its_work_is_no_success(lab, home):

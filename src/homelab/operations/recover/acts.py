@@ -1,6 +1,7 @@
 """Performs one act of a recovery, and finds out by its effect whether an interrupted one has happened."""
 
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from homelab.clients.ssh import checked
@@ -64,8 +65,8 @@ def _restore(context: Context, act: Act) -> None:
     config = _read_when_idle(context, act.host, vmid)
     if config is not None and _is_empty(config):
         if "lock" in config.values:  # the host went down during that attempt
-            _run(context, act.host, ["qm", "unlock", vmid])
-            _free_cloud_init_drive(context, act)
+            _free_half_written_disks(context, act)
+            _run(context, act.host, ["qm", "unlock", vmid])  # last, so that the next attempt also cleans up
         act = act._replace(words=(*act.words, "--force", "1"))
 
     if act.stream:
@@ -74,13 +75,22 @@ def _restore(context: Context, act: Act) -> None:
         _run(context, act.host, act.words)
 
 
-def _free_cloud_init_drive(context: Context, act: Act) -> None:
-    """Delete the cloud-init drive of a restore that was cut off. It has no data, and the next one needs its name."""
+def _free_half_written_disks(context: Context, act: Act) -> None:
+    """Delete the disks of a restore that was cut off, because the next one needs their room and their names.
+
+    Older disks with data can have the same VMID. So only a cloud-init drive goes without being in that restore's log.
+    """
+    pve = context.pve
     _, _, vmid, *options = act.words
+    log: Sequence[str] = ()
+    for task in pve.tasks(act.host, vmid=int(vmid), limit=1):
+        if task.kind == "qmrestore" and not task.succeeded:
+            log = or_none(partial(pve.task_log, act.host, task.upid)) or ()
+
     for storage in options[1:]:  # the value of --storage
-        rows = or_none(lambda: context.pve.list_vm_disks(act.host, storage, int(vmid))) or ()  # noqa: B023
-        for volume in filter(is_cloud_init_volume, (row.volume for row in rows)):
-            _run(context, act.host, ["pvesm", "free", volume])
+        for row in or_none(partial(pve.list_vm_disks, act.host, storage, int(vmid))) or ():
+            if is_cloud_init_volume(row.volume) or f"new volume ID is '{row.volume}'" in log:
+                _run(context, act.host, ["pvesm", "free", row.volume])
 
 
 def _run(context: Context, host: str, words: Sequence[str], stdin: bytes | None = None) -> None:

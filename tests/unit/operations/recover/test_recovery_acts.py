@@ -9,7 +9,7 @@ from homelab.context import schedule_control
 from homelab.context.cluster_lock import ClusterLock
 from homelab.errors import Failed, NotThere, Unreachable
 from homelab.k3s_manager.cluster.server_pool import ServerPool
-from homelab.model import VmConfig, VolumeRow
+from homelab.model import TaskRow, VmConfig, VolumeRow
 from homelab.model.recovery_step import WAIT_A_MINUTE, delete_node, edit_settings, on_host, own_command
 from homelab.operations.recover import acts, choice, other_backups, progress
 from homelab.operations.recover.choice import RecoveryRequest
@@ -117,7 +117,7 @@ def test_only_a_restore_that_has_ended_since_counts(run):
         pytest.param(FAILED_RESTORE, ["qmrestore nas:b 107 --storage tank --force 1"], id="failed"),
         pytest.param(
             CUT_RESTORE,
-            ["qm unlock 107", "pvesm free tank:vm-107-cloudinit", "qmrestore nas:b 107 --storage tank --force 1"],
+            ["pvesm free tank:vm-107-cloudinit", "qm unlock 107", "qmrestore nas:b 107 --storage tank --force 1"],
             id="cut off",
         ),
     ],
@@ -130,6 +130,25 @@ def test_restore_overwrites_only_the_empty_vm_of_an_earlier_attempt(run, left, c
     acts.perform(run, RESTORE)
 
     assert list_commands(run) == commands
+
+
+@pytest.mark.parametrize(
+    ("kind", "exit_status", "freed"),
+    [
+        pytest.param("qmrestore", "unexpected status", ["pvesm free tank:vm-107-disk-1"], id="cut off"),
+        pytest.param("qmrestore", "OK", [], id="the log is that of an old restore, whose disks have data"),
+        pytest.param("qmclone", "unexpected status", [], id="another task"),
+    ],
+)
+def test_only_the_disks_that_a_cut_restore_has_created_are_deleted(run, kind, exit_status, freed):
+    run.pve.vm_config.side_effect = [CUT_RESTORE]
+    run.pve.tasks.return_value = [TaskRow("UPID", kind, "107", "root@pam", 1, 2, exit_status)]
+    run.pve.task_log.return_value = ["map 'drive-scsi0' to tank:vm-107-disk-0", "new volume ID is 'tank:vm-107-disk-1'"]
+    run.pve.list_vm_disks.return_value = [Mock(VolumeRow, volume=f"tank:vm-107-disk-{n}") for n in (0, 1, 10)]
+
+    acts.perform(run, RESTORE)
+
+    assert list_commands(run)[:-2] == freed
 
 
 def test_restore_whose_host_is_dead_stops_the_recovery_at_once(run):
