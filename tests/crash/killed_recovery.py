@@ -155,7 +155,9 @@ def list_points(arena: Arena, loss: str) -> dict[Point, str]:
         elif (count := killer.writes[step]) > 1:
             numbers = {max(count * share // (WRITES_INSIDE + 1), 1) for share in range(1, WRITES_INSIDE + 1)}
             own += [Point("inside", step, number) for number in sorted(numbers)]
-        points |= dict.fromkeys([*own, Point("after", step)], " ".join(words[:2]))
+        points |= dict.fromkeys(
+            [*own, Point("after", step)], " ".join(words[: 2 if words[0] in ("homelab", "qm") else 1])
+        )
     return points | {Point("end"): "the summary"}
 
 

@@ -116,8 +116,10 @@ class Owner:
         """Read the steps, and paste them or run the command. Then do whatever it has left to the owner."""
         text = self._run_homelab("recover", "--dry-run").out
         if not self.pastes:
+            # `restore` asks for the name of a server outside Proxmox, once a new block has taken that name.
+            typed = "".join(f"{answer}\n" for answer in ("y", *self.home.lab.k3s_servers))
             with self.stopwatch.timing(self.home.lab) if self.stopwatch else nullcontext():
-                run = self._run_homelab("recover", typed="y\n")
+                run = self._run_homelab("recover", typed=typed)
             _, is_left, left = str(run.text).partition("only you can take")
             if run.exit_code and not is_left:
                 raise WrongTurn(f"`{RECOVER}` has failed")

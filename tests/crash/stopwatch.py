@@ -13,6 +13,8 @@ from pvelab.lab import Lab
 from pvelab.proxmox.rules.disks import copy_parts
 from pvelab.proxmox.state import World
 
+LONGEST_START_S = 120
+
 
 class Times(NamedTuple):
     """In seconds from the start of `recover`."""
@@ -79,6 +81,11 @@ class Stopwatch:
             clock.running(lambda: lab.look(self._watch)),
         ):
             yield
+            finished_s = clock.now() - started_at
+            for _ in range(LONGEST_START_S):  # the last step may only have started a VM
+                if all(boot.has_booted and not boot.is_starting for boot in list(self._boots.values())):
+                    break
+                clock.sleep(1)
         lab.look(lambda world: setattr(world.clock, "timer", None))
         if not self._k3s_starts_s:
             return
@@ -87,7 +94,7 @@ class Stopwatch:
         boot_s = max(boot.boot_s for boot in self._boots.values())
         boot_s += lab.look(lambda world: world.timings.start_s) if boot_s else 0
         k3s_s = min(self._k3s_starts_s.values())  # a longer start may have waited for homelab's work elsewhere
-        self.times = Times(self._ready_at - started_at, copy_s + boot_s + k3s_s, clock.now() - started_at)
+        self.times = Times(self._ready_at - started_at, copy_s + boot_s + k3s_s, finished_s)
 
     def _watch(self, world: World) -> None:
         now = world.clock.now()
