@@ -32,6 +32,8 @@ class Copy(NamedTuple):
     """None if it is current, or if its age is unknown."""
     is_member: bool = False
     """etcd would accept it as the member that it was."""
+    hidden_by: tuple[str, ...] = ()
+    """The offline hosts, if it may exist only on them."""
 
 
 class Loss(NamedTuple):

@@ -40,7 +40,10 @@ class Remains(NamedTuple):
     def lost_hosts(self) -> list[str]:
         """The dead hosts of `blocks`, which the owner gives up by taking the steps."""
         names = {block.vm_name for block in self.blocks}
-        return sorted({host for name, host in self.machines.dead_hosts.items() if name in names})
+        # A VM that was given up is still on its dead host, even if its block has moved.
+        hosts = {name: one.vm.node for name, one in self.movable.items() if one.context.is_offline(one.vm.node)}
+        hosts |= self.machines.dead_hosts
+        return sorted({host for name, host in hosts.items() if name in names})
 
 
 def search(context: Context, plan: Plan) -> Remains | None:
@@ -84,7 +87,11 @@ def search(context: Context, plan: Plan) -> Remains | None:
     if not (blocks or machines.outside or any(node.lost_drives for node in nodes)):
         return None
 
-    possible = [Copy(name, note, is_found=False) for name, result in results.items() for note in result.notes]
+    possible = [
+        Copy(name, note, is_found=False, hidden_by=result.hidden_by.get(note, ()))
+        for name, result in results.items()
+        for note in result.notes
+    ]
     sources = {
         _to_copy(context, name, source, movable.get(name)): source
         for name, result in results.items()

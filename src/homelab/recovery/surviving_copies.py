@@ -71,6 +71,8 @@ class SurvivingCopies(NamedTuple):
     """The storages whose backups were listed."""
     left_volumes: tuple[str, ...] = ()
     """The disks with the VMID of a deleted VM that no VM has."""
+    hidden_by: Mapping[str, tuple[str, ...]] = MappingProxyType({})
+    """The offline hosts behind each note that has no other reason."""
 
     @property
     def may_exist(self) -> bool:
@@ -222,11 +224,14 @@ def _list_backups(context: Context, vm: VmFacts, host: str, lost: Sequence[Drive
 
     # Whatever was on the VM's own host, or on one that was given up, is lost and not out of reach.
     lost_hosts = {vm.node, *(node for node, _ in context.pve.abandoned)}
-    doubts = [last.uncertainty, *(f"{other} is offline" for other in list_offline(context) if other not in lost_hosts)]
-    if uncertainty := "; ".join(filter(None, doubts)):
+    offline = tuple(other for other in list_offline(context) if other not in lost_hosts)
+    hidden_by = {}
+    if uncertainty := "; ".join(filter(None, [last.uncertainty, *(f"{other} is offline" for other in offline)])):
         backup = "a newer backup" if last.volume else "a backup"
         notes.append(f"Proxmox may have {backup} of {name} that is not visible: {uncertainty}.")
-    return SurvivingCopies(tuple(found), tuple(notes), searched)
+        if not last.uncertainty:
+            hidden_by[notes[-1]] = offline
+    return SurvivingCopies(tuple(found), tuple(notes), searched, hidden_by=hidden_by)
 
 
 def list_offline(context: Context) -> list[str]:

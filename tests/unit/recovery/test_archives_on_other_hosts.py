@@ -99,6 +99,7 @@ def test_offline_host_may_have_a_backup_until_it_is_given_up(search, rows, words
     run = home(*rows, offline=["pve3"])
 
     assert search(run).notes == (f"Proxmox may have {words} of k3s-vm-pve1 that is not visible: pve3 is offline.",)
+    assert list(search(run).hidden_by.values()) == [("pve3",)]
 
     run.pve.abandoned = {("pve3", 109)}
     assert search(run).notes == ()
@@ -260,3 +261,9 @@ def test_places_that_cannot_be_searched_are_named():
     run.pve.storage_content.side_effect = TimedOut("GET content", "no answer")
 
     assert kept_archives.describe(run, vms=[VM]).endswith("look: the storage nas cannot be read; pve3 is offline.")
+
+
+def test_owner_who_may_be_recovering_gets_no_command_that_deletes_the_archives():
+    text = kept_archives.describe(home(*OWN), vms=[VM], may_be_recovering=lambda: True)
+
+    assert ("may be the only copy" in text, "pvesm free" in text) == (True, False)

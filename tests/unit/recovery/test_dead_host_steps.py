@@ -38,6 +38,7 @@ DEFAULTS = {
     "snapshots": SNAPSHOTS,
     "backup": LastBackup(),
     "is_shared": False,
+    "links": ["pve2"],
     "has_peers": False,
     "needs_database": False,
     "is_given_up": False,
@@ -45,6 +46,7 @@ DEFAULTS = {
 CASES = {
     "age of the oldest disk": ({}, "from 10m ago", "vmgenid"),
     "no snapshots": ({"snapshots": ""}, "unknown age", "ago"),
+    "no login on the host": ({"links": []}, "unknown age", "ago"),
     "job was deleted": ({"jobs": ()}, "qm start 107", "replication job"),
     "volumes of an earlier VM": ({"jobs": (), "snapshots": "", "backup": BACKUP}, "qmrestore", "replica"),
     "no cloud-init drive": ({}, "pvesm alloc tank 107 vm-107-cloudinit 4M", "lacks"),
@@ -83,7 +85,7 @@ def test_hints_fit_the_copies_and_the_role(monkeypatch, changes, expected, unexp
     monkeypatch.setattr(surviving_copies, "find_backup", lambda *_: (case.backup, ()))
     context: Any = SimpleNamespace(
         pve=SimpleNamespace(
-            links=["pve2"],
+            links=case.links,
             abandoned=(),
             replication_jobs=lambda *_: case.jobs,
             storage_content=lambda *_, **__: [SimpleNamespace(volume=volume) for volume in case.volumes],

@@ -10,7 +10,7 @@ from homelab.cli.commands import recover
 from homelab.cli.common import App
 from homelab.cli.options import CommandParser
 from homelab.context.cluster_lock import ClusterLock
-from homelab.errors import CannotBegin, ExitCode, Interrupted, Problem
+from homelab.errors import CannotBegin, ExitCode, Failed, Interrupted, Problem
 from homelab.model.recovery_step import Act, ActKind
 from homelab.operations.recover.progress import Halt
 from homelab.report import Report
@@ -61,6 +61,23 @@ def test_interrupted_step_keeps_the_recovery_and_says_how_to_resume(opened, monk
 
     assert stop.value.cure.endswith(" recover")
     assert recovery_progress.find_unfinished(opened.journal).remaining == [REBUILD]
+
+
+def test_step_that_fails_stops_the_recovery_and_abandoning_it_needs_no_schedule(opened, monkeypatch):
+    monkeypatch.setattr(recover.progress, "advance", lambda *_, **__: REBUILD)
+    monkeypatch.setattr(recover, "_run_command", lambda *_: ExitCode.PARTLY)
+
+    with pytest.raises(Failed, match="exit code 3"):
+        run(opened)
+
+    assert (run(opened, "--abandon"), recovery_progress.find_unfinished(opened.journal)) == (ExitCode.OK, None)
+
+
+def test_dry_run_takes_no_step(opened, monkeypatch):
+    advance = Mock(recover.progress.advance)
+    monkeypatch.setattr(recover.progress, "advance", advance)
+
+    assert (run(opened, "--dry-run"), advance.called) == (ExitCode.OK, False)
 
 
 def test_recovery_is_only_partly_done_while_the_schedule_does_not_know_of_it(opened, monkeypatch, capsys):

@@ -14,6 +14,7 @@ from homelab.model.recovery_step import WAIT_A_MINUTE, delete_node, edit_setting
 from homelab.operations.recover import acts, choice, other_backups, progress
 from homelab.operations.recover.choice import RecoveryRequest
 from homelab.operations.recover.progress import Halt
+from homelab.report import Report
 from homelab.state.journal import RESTORED, Journal
 from homelab.state.records import recovery_progress
 from homelab.state.records.recovery_progress import LostVolumes, Progress
@@ -255,3 +256,26 @@ def test_dry_run_lists_the_steps_that_are_left(run):
 
     assert choice.begin(run, RecoveryRequest()) == 0
     assert run.report.printed.endswith("1 of its 2 steps.\n  qm start 107")
+
+
+@pytest.mark.parametrize(("age_s", "questions"), [(3599, 0), (3600, 1)])
+def test_resumed_recovery_takes_the_chosen_backup_and_asks_again_after_an_hour(run, monkeypatch, age_s, questions):
+    older = RESTORE._replace(words=("qmrestore", "nas:a", "107"))
+    monkeypatch.setattr(other_backups, "replace_backup", lambda *_: [older])
+    record(run, ASIDE, RESTORE, done=1)
+    run.clock.advance(age_s)
+    asked = []
+    run = replace(run, report=Report(ask=lambda question: asked.append(question) or "y"))
+
+    assert choice.begin(run, RecoveryRequest(backup="nas:a")) is None
+
+    assert (recovery_progress.find_unfinished(run.journal).acts, len(asked)) == ([ASIDE, older], questions)
+
+
+def test_new_schedule_is_installed_without_a_pause(run, monkeypatch):
+    pause = Mock(schedule_control.pause)
+    monkeypatch.setattr(schedule_control, "pause", pause)
+    installation = own_command("schedule", "--on", "pve2")
+    record(run, installation)
+
+    assert (progress.advance(run, has_run_command=False), pause.called) == (installation, False)
