@@ -26,11 +26,11 @@ import re
 import sys
 
 from bench.common.overhead import without_overhead
+from bench.common.stopwatch import Stopwatch
 from crash import default_homes, losses, only_host
 from crash.arena import Arena
 from crash.disasters import list_disasters, recover
 from crash.loss_rows import ROWS
-from crash.stopwatch import Stopwatch
 
 AIM = 1.1
 

@@ -16,12 +16,12 @@ from typing import NamedTuple
 
 import pytest
 
+from bench.common.stopwatch import Stopwatch
 from crash.aftermath import Ending, crash_recovered_vm
 from crash.arena import Arena
 from crash.disasters import check_schedule
 from crash.only_host import PROCEDURE
 from crash.owner import Owner, Step, WrongTurn
-from crash.stopwatch import Stopwatch
 from pvelab.lab import GIB, LOCAL, LOCAL_LVM, Lab, LabSpec, NodeSpec, StorageSpec
 from support.direct import send_requests_directly
 from support.homes import sparing_folder

@@ -14,13 +14,13 @@ from dataclasses import dataclass
 
 import pytest
 
+from bench.common.stopwatch import Stopwatch
 from crash import aftermath, dead_drive
 from crash.aftermath import Ending
 from crash.arena import Arena
 from crash.disasters import check_schedule
 from crash.loss_rows import DEFAULT_RATIO, LATEST, NOTHING, Loss, Row
 from crash.owner import Owner, WrongTurn, run_kubectl
-from crash.stopwatch import Stopwatch
 from crash.ways_back import Offers, find_way, find_way_of_run
 from pvelab.lab import GIB, LOCAL, LOCAL_ZFS, LabSpec, NodeSpec, StorageSpec
 from support.direct import send_requests_directly

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import NamedTuple
 
+from bench.common.stopwatch import Stopwatch
 from crash.hints import HEALTHY, OFFERS
-from crash.stopwatch import Stopwatch
 from pvelab.lab import Lab, SeedFailed
 from support.quick_start import QuickStart
 from support.scenarios import world

@@ -1,7 +1,8 @@
 """A sample of the kills that `scripts/bench --killed-recovery` tries."""
 
 from crash.arena import Arena
-from crash.killed_recovery import Point, play
+from crash.killed_recovery import play
+from support.recovery_killer import Point
 
 
 def test_recovery_that_is_killed_during_its_restore_is_left_alone_by_the_schedule_and_resumes() -> None:
