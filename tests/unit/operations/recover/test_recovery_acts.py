@@ -9,11 +9,12 @@ from homelab.context import schedule_control
 from homelab.context.cluster_lock import ClusterLock
 from homelab.errors import Failed, NotThere, Unreachable
 from homelab.k3s_manager.cluster.server_pool import ServerPool
-from homelab.model import VmConfig, VolumeRow
+from homelab.model import TaskRow, VmConfig, VolumeRow
 from homelab.model.recovery_step import WAIT_A_MINUTE, delete_node, edit_settings, on_host, own_command
 from homelab.operations.recover import acts, choice, other_backups, progress
 from homelab.operations.recover.choice import RecoveryRequest
 from homelab.operations.recover.progress import Halt
+from homelab.report import Report
 from homelab.state.journal import RESTORED, Journal
 from homelab.state.records import recovery_progress
 from homelab.state.records.recovery_progress import LostVolumes, Progress
@@ -117,7 +118,7 @@ def test_only_a_restore_that_has_ended_since_counts(run):
         pytest.param(FAILED_RESTORE, ["qmrestore nas:b 107 --storage tank --force 1"], id="failed"),
         pytest.param(
             CUT_RESTORE,
-            ["qm unlock 107", "pvesm free tank:vm-107-cloudinit", "qmrestore nas:b 107 --storage tank --force 1"],
+            ["pvesm free tank:vm-107-cloudinit", "qm unlock 107", "qmrestore nas:b 107 --storage tank --force 1"],
             id="cut off",
         ),
     ],
@@ -130,6 +131,25 @@ def test_restore_overwrites_only_the_empty_vm_of_an_earlier_attempt(run, left, c
     acts.perform(run, RESTORE)
 
     assert list_commands(run) == commands
+
+
+@pytest.mark.parametrize(
+    ("kind", "exit_status", "freed"),
+    [
+        pytest.param("qmrestore", "unexpected status", ["pvesm free tank:vm-107-disk-1"], id="cut off"),
+        pytest.param("qmrestore", "OK", [], id="the log is that of an old restore, whose disks have data"),
+        pytest.param("qmclone", "unexpected status", [], id="another task"),
+    ],
+)
+def test_only_the_disks_that_a_cut_restore_has_created_are_deleted(run, kind, exit_status, freed):
+    run.pve.vm_config.side_effect = [CUT_RESTORE]
+    run.pve.tasks.return_value = [TaskRow("UPID", kind, "107", "root@pam", 1, 2, exit_status)]
+    run.pve.task_log.return_value = ["map 'drive-scsi0' to tank:vm-107-disk-0", "new volume ID is 'tank:vm-107-disk-1'"]
+    run.pve.list_vm_disks.return_value = [Mock(VolumeRow, volume=f"tank:vm-107-disk-{n}") for n in (0, 1, 10)]
+
+    acts.perform(run, RESTORE)
+
+    assert list_commands(run)[:-2] == freed
 
 
 def test_restore_whose_host_is_dead_stops_the_recovery_at_once(run):
@@ -236,3 +256,26 @@ def test_dry_run_lists_the_steps_that_are_left(run):
 
     assert choice.begin(run, RecoveryRequest()) == 0
     assert run.report.printed.endswith("1 of its 2 steps.\n  qm start 107")
+
+
+@pytest.mark.parametrize(("age_s", "questions"), [(3599, 0), (3600, 1)])
+def test_resumed_recovery_takes_the_chosen_backup_and_asks_again_after_an_hour(run, monkeypatch, age_s, questions):
+    older = RESTORE._replace(words=("qmrestore", "nas:a", "107"))
+    monkeypatch.setattr(other_backups, "replace_backup", lambda *_: [older])
+    record(run, ASIDE, RESTORE, done=1)
+    run.clock.advance(age_s)
+    asked = []
+    run = replace(run, report=Report(ask=lambda question: asked.append(question) or "y"))
+
+    assert choice.begin(run, RecoveryRequest(backup="nas:a")) is None
+
+    assert (recovery_progress.find_unfinished(run.journal).acts, len(asked)) == ([ASIDE, older], questions)
+
+
+def test_new_schedule_is_installed_without_a_pause(run, monkeypatch):
+    pause = Mock(schedule_control.pause)
+    monkeypatch.setattr(schedule_control, "pause", pause)
+    installation = own_command("schedule", "--on", "pve2")
+    record(run, installation)
+
+    assert (progress.advance(run, has_run_command=False), pause.called) == (installation, False)
