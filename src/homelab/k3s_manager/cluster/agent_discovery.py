@@ -11,7 +11,7 @@ from homelab.guest.access.login import describe_adding_key
 from homelab.guest.access.qemu_agent import GuestAgentShell
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.k3s_manager.cluster.vm_membership import PARALLEL_READS
-from homelab.model import VmConfig, VmFacts, VmRow
+from homelab.model import TAG_AGENT, VmConfig, VmFacts, VmRow
 from homelab.runtime.thread_pool import ThreadPool
 
 
@@ -31,7 +31,7 @@ def _guest_with_address(address: str, guests: Sequence[_Guest]) -> _Guest | None
 
 
 class GuestAgentDiscovery(NamedTuple):
-    """Finds k3s servers among the VMs by querying every guest agent for its addresses."""
+    """Finds k3s servers among the VMs by querying their guest agents for their addresses."""
 
     pve: Proxmox
     authorize: Callable[[VmFacts, str, str], bool] | None = None
@@ -40,9 +40,10 @@ class GuestAgentDiscovery(NamedTuple):
     def find(self, addresses: Collection[str], uuids: Collection[str]) -> Iterator[K3sServer]:
         """Yield the VMs with one of these addresses, then the VMs with one of these UUIDs at their current address.
 
-        Skip an address that several VMs report, and VMs whose guest agent does not respond.
+        Skip an address that several VMs report, and VMs whose guest agent does not respond. k3s agents are not
+        asked, because each VM that waits for a server repeats this search.
         """
-        guests = self._read_guests()
+        guests = self._read_guests(skipped_tag=TAG_AGENT)
         for address in addresses:
             if match := _guest_with_address(address, guests):
                 yield self._server(match, address)
@@ -68,9 +69,9 @@ class GuestAgentDiscovery(NamedTuple):
     def _server(self, guest: _Guest, address: str) -> K3sServer:
         return K3sServer(GuestAgentShell(self.pve, guest.row.node, guest.row.vmid), address)
 
-    def _read_guests(self) -> list[_Guest]:
+    def _read_guests(self, skipped_tag: str = "") -> list[_Guest]:
         try:
-            rows = [row for row in self.pve.cluster_vms() if not row.is_container]
+            rows = [row for row in self.pve.cluster_vms() if not row.is_container and skipped_tag not in row.tags]
         except Failed:
             return []
         with ThreadPool(PARALLEL_READS) as pool:

@@ -35,7 +35,7 @@ from homelab.k3s_manager.cluster.vm_membership import (
     is_cluster_of_vms,
 )
 from homelab.k3s_manager.membership.leave import remove_leftovers
-from homelab.model import KnownCluster, KnownServer, VmConfig, VmRow
+from homelab.model import TAG_AGENT, KnownCluster, KnownServer, VmConfig, VmRow
 from homelab.model.settings import K3sConfig, Role
 from support.clock import SteppingClock
 from support.fake_shell import FakeShell, done
@@ -716,6 +716,16 @@ def test_vm_that_moved_is_found_by_its_uuid() -> None:
     guests = Guests({100: TWO, 101: "192.0.2.9"}, {100: "u"})
 
     assert found(guests, {ONE}, {"u"}) == [("VM 100 on pve1 (through the guest agent)", TWO)]
+
+
+def test_k3s_agent_is_not_asked_in_the_search_for_a_server() -> None:
+    class WithAgent(Guests):
+        def cluster_vms(self) -> tuple[VmRow, ...]:
+            return (ROWS[0], ROWS[1]._replace(tags=frozenset({TAG_AGENT})))
+
+    guests = WithAgent({100: ONE, 101: TWO}, {})
+
+    assert found(guests, {ONE, TWO}, set()) == [("VM 100 on pve1 (through the guest agent)", ONE)]
 
 
 def test_no_vm_counts_as_a_server_if_proxmox_cannot_be_queried() -> None:
