@@ -13,7 +13,7 @@ from crash.lives.owner import follow_hints
 from crash.lives.phone import Phone
 from crash.lives.report import LifeOrder, try_life
 from crash.lives.stage import Stage
-from crash.lives.steps import Layout, Shape, Step
+from crash.lives.steps import Layout, Shape, Step, draw_outage
 from support.scenarios.messages import Message
 
 
@@ -28,6 +28,17 @@ def test_random_life_ends_with_a_healthy_and_quiet_cluster(stage: Stage, seed: i
     wrong = try_life(stage, LifeOrder(seed))
 
     assert not wrong, "\n".join((*wrong, *stage.transcript))
+
+
+@pytest.mark.parametrize("seed", [5, 1], ids=["5-one-server", "1-three-servers"])
+def test_owner_hears_of_an_outage_and_its_end_although_a_server_keeps_hanging(stage: Stage, seed: int) -> None:
+    failure = play(stage, *draw_outage(seed))
+
+    transcript = "\n".join(stage.transcript)
+    assert failure is None, transcript
+    assert stage.events["judged outage"] > 0, transcript
+    assert stage.events["judged recovery"] > 0, transcript
+    assert "The cluster is down: needs attention" in transcript
 
 
 def test_accepted_loss_of_quorum_counts_as_damage(stage: Stage) -> None:

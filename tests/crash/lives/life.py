@@ -6,6 +6,7 @@ import json
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import pairwise
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -280,6 +281,9 @@ class Life:
         now = self.stage.arena.clock.now()
         if untold := self.oracle.phone.judge_outage(is_down=is_down, is_whole=is_whole, now=now):
             raise Failure("untold outage", untold)
+        judged = self.oracle.phone.judged
+        self.stage.events["judged outage"] = judged.count(True)
+        self.stage.events["judged recovery"] = list(pairwise(judged)).count((True, False))
 
     def _list_errors(self) -> list[str]:
         """Return what is wrong in the emulator, as far as every scheduled run checks it."""

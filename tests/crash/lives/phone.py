@@ -21,6 +21,8 @@ MOST_URGENT_PER_DAY = 6
 @dataclass
 class Phone:
     newest_title: str = ""
+    judged: list[bool] = field(default_factory=list)
+    """Whether the cluster was down, for each scheduled run after which a message had to have told that state."""
     _urgent_at: dict[str, list[float]] = field(default_factory=dict)
     """When each cause has sent an urgent message within the last day."""
     _untold_at: dict[str, list[float]] = field(default_factory=dict)
@@ -71,6 +73,7 @@ class Phone:
         limit_s = OUTAGE_S if is_down else RECOVERY_S
         if len(self._same_at) <= limit_s // INTERVAL_S or now - self._same_at[0] < limit_s:
             return ""
+        self.judged.append(is_down)
         if is_down:
             return "" if self._has_alert else "the cluster has been down for 15 minutes, and no alert is open"
         return "the cluster is back, but the last alert says that it is down" if self._is_outage_last_word else ""

@@ -221,6 +221,25 @@ def draw_life(seed: int) -> tuple[Shape, list[Step]]:
     return shape, steps
 
 
+def draw_outage(seed: int) -> tuple[Shape, list[Step]]:
+    """Return a short life in which a server that keeps hanging takes the cluster down. `draw_life` rarely gets there.
+
+    The third hang follows the second restart at once, so the schedule leaves the VM down for an hour.
+    """
+    random = Random(seed)
+    shape = _draw_shape(random)._replace(laptop=None, has_vip=False, settings=())
+    if shape.layout is Layout.ONE_SERVER:
+        number, accident = 1, []
+    else:  # etcd survives the loss of one server
+        number, other = random.sample((1, 2, 3), 2)
+        accident = [Step("lock", other), Step("crash", other), Step("schedule", value=1)]
+
+    cured_hang = [Step("hang", number), Step("schedule", value=2)]
+    outage = [Step("hang", number), Step("schedule", value=random.randint(4, 6))]
+    recovery = [Step("wait", value=3600), Step("schedule", value=1), Step("heed"), Step("schedule", value=17)]
+    return shape, [*cured_hang, Step("wait", value=3600), *cured_hang, *accident, *outage, *recovery]
+
+
 def is_quick_start(seed: int) -> bool:
     """Return whether the life is in the quick start's home. The homes take turns, with ten seeds each."""
     return seed // 10 % 2 == 1
