@@ -41,6 +41,7 @@ class ApiReader:
     warn_of_skipped_api: Callable[[Problem], None] | None = None
     _get: Callable[[str], str] | None = None
     """Requests a path from the endpoint that responded last."""
+    _last_url: str = ""
 
     def read_state(self) -> tuple[str, ServerState] | None:
         """Return the address that responded and the state it reported, or None if SSH must be used."""
@@ -85,7 +86,8 @@ class ApiReader:
         api = KubernetesApi(access, self.servers.clock)
         ca_pem = access.authority_pem
 
-        for address, url in self._endpoints():
+        # The endpoints before the one that responded last would only time out again.
+        for address, url in sorted(self._endpoints(), key=lambda endpoint: endpoint[1] != self._last_url):
             try:
                 nodes = parse_nodes(api.get(url, NODES), url)
                 uid = _read_uid(api, url)
@@ -106,6 +108,7 @@ class ApiReader:
 
             self.servers.warn_skipped(failures, address, self.warn_of_skipped_api)
             self._get = partial(api.get, url)
+            self._last_url = url
             return address, state
 
         raise next(iter(failures.values()))

@@ -42,6 +42,24 @@ def test_user_who_may_only_list_nodes_needs_no_ssh_but_a_failing_api_does(
     assert "over SSH instead" not in capsys.readouterr().err  # if the server is unwell, a cause says so
 
 
+def test_server_that_has_timed_out_is_not_asked_again_while_the_next_one_responds(tmp_path, monkeypatch):
+    cluster, asked = Cluster(), []
+
+    def get(url, path):
+        asked.append(url)
+        if "192.0.2.99" in url:
+            raise Unreachable(f"Kubernetes API {url}", "the server does not respond")
+        nodes = [machine.as_node() for machine in cluster.machines]
+        return json.dumps({"items": nodes} if path == NODES else {"metadata": {"uid": ""}})
+
+    serve_api(monkeypatch, get)
+    monkeypatch.setattr(kubeconfig, "read_credentials", lambda *_: Credentials(Path("kubeconfig"), CA))
+    k3s = K3sManager(cluster.open_context(tmp_path, existing_servers=("192.0.2.99", cluster.server.machine.host)))
+
+    assert [len(k3s.observe().nodes) for _ in range(3)] == [2, 2, 2]
+    assert (sum("192.0.2.99" in url for url in asked), cluster.server.commands) == (1, [])
+
+
 def test_kubeconfig_gets_the_preferred_url_and_a_warning_if_no_url_responds(tmp_path, monkeypatch):
     def get(url, _path):
         raise Unreachable(f"Kubernetes API {url}", "the server does not respond", "Check its address.")
