@@ -55,7 +55,7 @@ def begin(context: Context, request: RecoveryRequest) -> int | None:
     with k3s.servers.expecting_outages():
         remains = _search(context, phases.make_plan(context, k3s), request.names)
     if remains is None:
-        context.report.say(run_hint("No VM is known to be lost. To check the cluster, run:", command("status")))
+        context.report.say(_describe_no_loss(context))
         if earlier and not context.is_dry_run:  # only its lock and the schedule's pause are left
             recovery_progress.record(context.journal, Progress((), {}, {}))
             return None
@@ -93,6 +93,14 @@ def begin(context: Context, request: RecoveryRequest) -> int | None:
         for name, recovery in remains.movable.items():
             seen_vms.record_vmid(context.journal, name, recovery.vm.vmid)
     return code
+
+
+def _describe_no_loss(context: Context) -> str:
+    hosts = {block.pve_host for block in context.config.nodes if block.is_enabled}
+    if offline := sorted(filter(context.is_offline, hosts)):
+        wait = f"{offline[0]} is offline, but a host counts as dead only after five minutes."
+        return f"No VM is known to be lost yet. {wait}"
+    return run_hint("No VM is known to be lost. To check the cluster, run:", command("status"))
 
 
 def _describe_pasting(context: Context, steps: Sequence[Step], condition: str) -> str:
