@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import sqlite3
 import tempfile
+import time
 from contextlib import closing
+from datetime import datetime
 
 import pytest
 
@@ -74,6 +76,11 @@ def read_generation(cluster: RealCluster) -> int:
     return cluster.get("deployment", "ledger")["metadata"]["generation"]
 
 
+def read_ready_s(cluster: RealCluster) -> float:
+    (ready,) = (one for one in cluster.get("node", FIRST)["status"]["conditions"] if one["type"] == "Ready")
+    return time.time() - datetime.fromisoformat(ready["lastTransitionTime"]).timestamp()
+
+
 def test_app_that_writes_during_the_swap_loses_no_row_and_its_successor_gets_the_backup(ledger):
     cluster, old_pod, earlier = ledger.cluster, ledger.find_pod(), list_set_aside(ledger)
     generation = read_generation(cluster)
@@ -124,6 +131,7 @@ def test_pod_that_waits_for_a_deleted_directory_starts_after_the_restore(ledger)
     saved = back_up(ledger)
     cluster.shell(FIRST, f"rm -r {ledger.find_directory()}")
     cluster.kubectl("delete", "pod", ledger.find_pod(), "--now")
+    cluster.wait_until(lambda: read_ready_s(cluster) > 5 * 60)  # status needs ten minutes, which one wait cannot take
     cluster.wait_until(lambda: f"its volume {CLAIM} is gone" in cluster.homelab("status").text)
 
     restored = cluster.follow(cluster.homelab("status"), "restore-volume", "--yes")
