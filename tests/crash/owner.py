@@ -125,7 +125,8 @@ class Owner:
                 raise WrongTurn(f"`{RECOVER}` has failed")
             if not is_left:
                 self.steps.append(RECOVER)
-            text = left or str(run.out).partition("\nRecovered ")[2]
+            if not left.startswith(" this way"):  # that error repeats the dry run's steps, but wraps their lines
+                text = left or str(run.out).partition("\nRecovered ")[2]
         for step in list_steps(text):
             self.take(step)
 
