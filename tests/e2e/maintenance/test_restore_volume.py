@@ -5,7 +5,6 @@ import shlex
 
 import pytest
 
-from pvelab.demo.volume import CONTENT, format_app
 from support.scenarios import world
 from support.scenarios.interruptions import killed_at_command
 from support.scenarios.nights import DAY_S, pass_nights
@@ -106,21 +105,21 @@ def test_volume_of_an_adopted_vm_comes_back_from_a_partition_of_its_only_disk(la
 
 
 def test_status_prints_the_command_for_a_pod_that_waits_for_its_deleted_directory(lab, homelab):
-    server, minutes = "k3s-vm-pve1", "sleep 20; " * 6
     lab.reset("healthy")
-    lab.shell(server, f"echo {shlex.quote(format_app('notes', NAME))} | kubectl create -f -; {minutes}")
-    directory = lab.shell(NAME, f"ls -d {STORAGE}/*_default_notes").strip()
+    add_app(lab)
+    as_local = json.dumps({"spec": {"hostPath": None, "local": {"path": VOLUME}}})
+    lab.shell("k3s-vm-pve1", f"k3s kubectl patch persistentvolume pvc-photos-data --type merge -p '{as_local}'")
     back_up(lab)
-    lab.shell(NAME, f"rm -r {directory}")
-    lab.shell(server, "kubectl get pods -o name | grep notes- | xargs -r kubectl delete --wait=false")
-    lab.shell(server, f"{minutes} sleep 600")
+    lab.shell(NAME, f"rm -r {VOLUME}")
+    lab.shell("k3s-vm-pve1", "k3s kubectl delete pod photos")
+    lab.shell("pve1", "sleep 20; " * 6 + "sleep 600")
 
     status = homelab("status")
-    assert f"the directory of its volume default/notes is gone from {NAME}" in status.text
+    assert f"the directory of its volume {CLAIM} is gone from {NAME}" in status.text
     (line,) = (line for line in status.text.splitlines() if "restore-volume" in line)
     run = homelab(*shlex.split(line[line.index("restore-volume") :]), "--yes")
 
-    assert (run.exit_code, lab.shell(NAME, f"cat {directory}/note.txt")) == (0, f"{CONTENT}\n"), run.text
+    assert (run.exit_code, read_files(lab)) == (0, {"pvc-photos-data": "precious"}), run.text
     assert "is gone" not in homelab("status").text
 
 
