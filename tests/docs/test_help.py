@@ -196,6 +196,7 @@ def test_question_in_an_owners_words_finds_its_section_first(show, question, tit
         ("replace my only host", "Restore them on the new host"),
         ("give another person ssh access", "SSH_PUBKEY_PATH"),
         ("thin pool is full", "fstrim"),
+        ("MountVolume.NewMounter initialization failed for volume", "Get the volume back"),
     ],
 )
 def test_first_screen_answers_a_question(show, question, answer):
