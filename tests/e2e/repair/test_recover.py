@@ -1,6 +1,7 @@
 """`homelab recover` when a step fails, the command is killed, or the dead host or drive comes back."""
 
 import re
+import threading
 from contextlib import suppress
 
 import pytest
@@ -215,13 +216,20 @@ def test_restore_that_is_cut_by_a_reboot_of_its_host_leaves_no_disk_behind(lab, 
     lab.shell("pve3", f"qm stop {VMID}; qm destroy {VMID}")
     wait_five_minutes(lab)
 
+    is_down = threading.Event()
+
+    def cut_the_power():
+        lab.fault("node-down", node="pve3")
+        is_down.set()
+
     def cut_the_restore(arrival):
         if "qmrestore" in arrival.command_line:
-            lab.later(1, lambda: lab.fault("node-down", node="pve3"))
+            lab.later(1, cut_the_power)
 
     with lab.listening(cut_the_restore):
         failed = home(*RECOVER)
     assert failed.exit_code == 1, failed.text
+    assert is_down.wait(60)  # a fault that is still closing the host's ports cannot be cleared
     lab.clear_faults()
     for _ in range(3):  # no VM is rebuilt on a host that has just booted
         wait_five_minutes(lab)
