@@ -150,3 +150,9 @@ def test_storage_is_on_another_disk_only_if_that_is_known(data_storage, changes,
     pve = SimpleNamespace(disks=disks, storage_settings=lambda _: settings, storages=lambda _: storages)
 
     assert read_storage_disks(pve, "pve1").list_apart_from(data_storage) == separate
+
+
+def test_no_disk_is_known_on_a_host_whose_storage_local_is_disabled():
+    pve = SimpleNamespace(disks=lambda *_: [], storage_settings=lambda _: [], storages=lambda _: [])
+
+    assert read_storage_disks(pve, "pve1").overlap("backups", "local-lvm") is None

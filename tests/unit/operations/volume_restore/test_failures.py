@@ -350,6 +350,14 @@ def test_list_says_what_is_known_of_each_claim(home, capsys):
     assert "set aside on other are unknown" in err
 
 
+def test_list_says_that_a_cluster_without_claims_has_none(home, capsys):
+    home.volumes.clear()
+
+    listing.run(replace(home.open(), report=Report()))
+
+    assert "The cluster has no claims." in capsys.readouterr().out
+
+
 def test_list_without_k3s_has_the_backups_and_a_warning(home, capsys):
     home.is_k3s_up = False
 
