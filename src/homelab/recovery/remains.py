@@ -1,11 +1,12 @@
 """Searches for what is left of the missing machines: the copies of their VMs, and homelab's backup. Read-only."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from homelab.context import Context
-from homelab.errors import Failed
-from homelab.k3s_manager.backup import catalog
+from homelab.errors import Failed, or_none
+from homelab.k3s_manager.backup import archive, catalog
 from homelab.k3s_manager.backup.retention import BackupFile
 from homelab.model import K3sFacts, NodeFacts, Plan, VmRow
 from homelab.model.settings import NodeConfig
@@ -35,6 +36,8 @@ class Remains(NamedTuple):
     backup_uncertainty: str
     """Why a backup, or a newer one, may exist although it was not found."""
     k3s: K3sFacts
+    outside_names: Sequence[str]
+    """The lost servers that were outside Proxmox, including those that have been given a block to replace them."""
 
     @property
     def lost_hosts(self) -> list[str]:
@@ -99,7 +102,16 @@ def search(context: Context, plan: Plan) -> Remains | None:
     }
     backup, uncertainty = catalog.find_restorable(context, machines.cluster) if loss.is_cluster_lost else (None, "")
     loss = loss._replace(copies=(*possible, *sources), backup_at=backup.created_at if backup else None)
-    return Remains(loss, machines, nodes, blocks, sources, deleted, movable, backup, uncertainty, plan.k3s)
+    outside = [*(server.name for server in machines.outside), *_list_replaced_outsiders(machines, backup)]
+    return Remains(loss, machines, nodes, blocks, sources, deleted, movable, backup, uncertainty, plan.k3s, outside)
+
+
+def _list_replaced_outsiders(machines: MissingMachines, backup: BackupFile | None) -> list[str]:
+    """Return the servers whose block has no VM yet, and that the backup knows only as machines outside Proxmox."""
+    manifest = or_none(partial(archive.read_manifest, backup.path)) if backup else None
+    members = manifest.members if manifest else ()
+    absent = machines.loss.missing - {*machines.dead_hosts, *(server.name for server in machines.outside)}
+    return [member.name for member in members if member.is_server and member.vm is None and member.name in absent]
 
 
 def _list_copies_of_emptied(node: NodeFacts, recovery: CopyRecovery) -> SurvivingCopies:

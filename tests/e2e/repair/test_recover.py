@@ -12,7 +12,7 @@ from support.scenarios.interruptions import killed_at_command, left_over
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.one_disk import PHOTO, with_photo
 from support.scenarios.saved_home import SavedHome
-from support.scenarios.world import all_ready, k3s, uuid_of, voters
+from support.scenarios.world import ALL_MEMBERS, all_ready, k3s, ready_members, uuid_of, voters
 
 pytestmark = with_sparse_polling
 
@@ -255,3 +255,33 @@ def test_command_that_has_done_only_part_of_its_work_is_no_success(lab, home):
     assert "the recovery is not finished" in home().err
     assert home("recover").exit_code == 0
     assert describe_result(lab) == (["pve2"], "", True)
+
+
+def test_host_that_is_often_off_is_recovered_once_it_is_named_and_has_been_silent_for_five_minutes(lab, home):
+    prepare(lab)
+    home.env_file.write_text(f"{home.env_file.read_text()}NODE_OFTEN_OFF_3=1\n")
+    lab.lasting_fault("node-down", node="pve3")
+    written = len(lab.writes)
+
+    too_early = home("recover", "pve3", "--yes")
+    wait_five_minutes(lab)
+    unnamed = home("recover", "--yes")
+
+    assert (too_early.exit_code, unnamed.exit_code, lab.writes[written:]) == (1, 0, []), too_early.text + unnamed.text
+    assert unnamed.out.endswith(" recover pve3\n")
+    assert home("recover", "pve3", "--yes").exit_code == 0
+    assert describe_result(lab) == (["pve2"], "saved", True)
+
+
+def test_only_server_outside_proxmox_is_replaced_without_a_terminal_once_it_has_a_block(lab, homelab):
+    lab.reset("healthy", datastore="sqlite")
+    home = SavedHome(lab, homelab)
+    assert (home().exit_code, home("backup").exit_code) == (0, 0)
+    lab.fault("server-off", machine="k3s-server")
+    block = dict(re.findall(r"(?m)^ +(\w+)=(.*)", home("recover", "k3s-server", "--yes").err))
+
+    declined = homelab.without_file(block, "--env", str(home.env_file), "recover", typed="n\n")
+    run = home("recover", "k3s-server", "--yes", **block)
+
+    assert "Continue only if k3s-server is gone for good. Recover?" in declined.text
+    assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text

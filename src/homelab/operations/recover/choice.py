@@ -53,9 +53,12 @@ def begin(context: Context, request: RecoveryRequest) -> int | None:
     settle_unfinished(context, "recover")
     k3s = K3sManager(context)
     with k3s.servers.expecting_outages():
-        remains = _search(context, phases.make_plan(context, k3s), request.names)
+        plan = _with_named_hosts_needed(phases.make_plan(context, k3s), request.names)
+        remains = _search(context, plan, request.names)
     if remains is None:
-        context.report.say(_describe_no_loss(context))
+        if not earlier:
+            _refuse_if_undecided(context, plan, request)
+        context.report.say(_describe_no_loss(plan))
         if earlier and not context.is_dry_run:  # only its lock and the schedule's pause are left
             recovery_progress.record(context.journal, Progress((), {}, {}))
             return None
@@ -95,11 +98,11 @@ def begin(context: Context, request: RecoveryRequest) -> int | None:
     return code
 
 
-def _describe_no_loss(context: Context) -> str:
-    hosts = {block.pve_host for block in context.config.nodes if block.is_enabled}
-    if offline := sorted(filter(context.is_offline, hosts)):
-        wait = f"{offline[0]} is offline, but a host counts as dead only after five minutes."
-        return f"No VM is known to be lost yet. {wait}"
+def _describe_no_loss(plan: Plan) -> str:
+    for node in plan.all_facts:
+        if node.may_be_off and node.config.is_enabled:
+            text = f"No VM is known to be lost, because {node.pve_host} may only be off. If it is gone for good, run:"
+            return run_hint(text, command("recover", node.pve_host))
     return run_hint("No VM is known to be lost. To check the cluster, run:", command("status"))
 
 
@@ -144,6 +147,16 @@ def _confirm(context: Context, planned: Progress, request: RecoveryRequest, ques
 
 
 # --- what is recovered ------------------------------------------------------------------------------------------------
+
+
+def _with_named_hosts_needed(plan: Plan, names: Sequence[str]) -> Plan:
+    """Return the plan in which a host that is allowed to be off can count as dead, if the owner has named it."""
+    named = _select({node.config.vm_name: node.pve_host for node in plan.all_facts}, names)
+    nodes = tuple(
+        node._replace(facts=node.facts._replace(may_be_off=False)) if node.config.vm_name in named else node
+        for node in plan.nodes
+    )
+    return plan._replace(nodes=nodes)
 
 
 def _search(context: Context, plan: Plan, names: Sequence[str]) -> Remains | None:
@@ -210,6 +223,16 @@ def _to_progress(remains: Remains, steps: Sequence[Step], *, has_longhorn: bool)
 
 
 # --- refusals ---------------------------------------------------------------------------------------------------------
+
+
+def _refuse_if_undecided(context: Context, plan: Plan, request: RecoveryRequest) -> None:
+    """Raise Failed if a host is offline, but does not count as dead yet."""
+    reporting = {row.node for row in context.pve.listed_vms if row.has_statistics}
+    for node in plan.all_facts:
+        is_missed = node.config.is_enabled and not node.may_be_off
+        if is_missed and context.is_offline(node.pve_host) and node.pve_host in reporting:
+            why = f"{node.pve_host} is offline, but a host counts as dead only after five minutes"
+            raise Failed(NOT_BEGUN, why, run_hint("If it is still offline then, run:", request.repeat()))
 
 
 def _refuse_if_back(context: Context, remains: Remains, planned: Progress) -> None:
