@@ -66,3 +66,16 @@ def test_run_after_a_power_cut_waits_for_live_members_and_the_next_run_does_not_
     began = shared_clock.now()
     assert homelab().exit_code == 0
     assert shared_clock.now() - began < 1
+
+
+def test_run_waits_for_an_only_server_that_its_owner_has_just_started_and_that_boots_slowly(lab, homelab):
+    lab.reset("self-founded", servers=1, disks=1)
+    assert homelab().exit_code == 0
+    lab.shell("pve1", "qm shutdown 100")
+    lab.fault("slow-boot", machine="k3s-vm-pve1", seconds=100)
+    lab.shell("pve1", "qm start 100")
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert "k3s-vm-pve1" in ready_members(lab)

@@ -4,7 +4,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from homelab.model import Action, NodePlan
+from homelab.model import TAG_SERVER, Action, K3sFacts, NodePlan
 from homelab.planning.specification.data_disk import uses_data_disk
 
 
@@ -66,6 +66,12 @@ class ServerStarts:
         if any(map(_starts_existing_vm, plans)):
             return True
         return not had_responded and any(map(_has_data_disk, unchecked))
+
+    def is_one_booting(self, cluster: K3sFacts, boot_s: float) -> bool:
+        """Return whether a server's VM was started less than `boot_s` before this run, as by its owner or its host."""
+        vms = (plan.facts.vm for plan in self._list_plans())
+        booting = (vm for vm in vms if vm and vm.is_running and vm.status.uptime_s < boot_s)
+        return any(cluster.knows_as_server(vm) or TAG_SERVER in vm.config.tags for vm in booting)
 
 
 def _starts_existing_vm(plan: NodePlan) -> bool:

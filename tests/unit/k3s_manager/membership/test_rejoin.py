@@ -51,6 +51,7 @@ def joiner(monkeypatch, tmp_path, servers, roles):
     clock = SteppingClock()
     context = Mock(clock=clock, journal=Journal(tmp_path / "journal", clock))
     context.config.request.is_unattended = False
+    context.config.guest.start_timeout_s = 180
     context.result.started_k3s = set()
     joiner = join.Joiner(context, servers, Mock(check_role=lambda *_: (), complete=lambda *_: ()), roles, Mock())
     joiner.changes = MagicMock()

@@ -9,10 +9,10 @@ import pytest
 from homelab.errors import UnusableDisk
 from homelab.k3s_manager.membership.server_starts import ServerStarts
 from homelab.k3s_manager.nodes.roles import RoleAssignment
-from homelab.model import Action, Plan, Verdict
+from homelab.model import TAG_SERVER, Action, K3sFacts, Plan, Verdict
 from homelab.planning.specification.data_disk import SERIAL
 from homelab.runtime.clock import start_thread
-from unit.builders import k3s_cluster, node_facts, node_plan, stopped, vm
+from unit.builders import STOPPED, k3s_cluster, node_facts, node_plan, stopped, vm
 
 KEPT = node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, vm()))
 WITH_DATA_DISK = node_plan(Action.KEEP, node_facts(Verdict.HEALTHY, vm({"scsi20": f"local:vm-107-1,serial={SERIAL}"})))
@@ -34,6 +34,23 @@ UNFINISHED = node_plan(Action.FINISH, node_facts(Verdict.UNFINISHED, vm()))
 )
 def test_plan_says_whether_a_server_may_be_starting(plan, had_responded, is_starting):
     assert ServerStarts(lambda: [KEPT, plan]).may_be_starting(had_responded=had_responded) is is_starting
+
+
+@pytest.mark.parametrize(
+    ("machine", "known_servers", "is_booting"),
+    [
+        pytest.param(vm({"smbios1": "uuid=a"}, uptime_s=10), ("a",), True, id="remembered server"),
+        pytest.param(vm({"tags": TAG_SERVER}, uptime_s=10), (), True, id="tagged server"),
+        pytest.param(vm({"smbios1": "uuid=b"}, uptime_s=10), ("a",), False, id="agent"),
+        pytest.param(vm({"tags": TAG_SERVER}, uptime_s=180), (), False, id="server that has had its time"),
+        pytest.param(vm({"tags": TAG_SERVER}, **STOPPED), (), False, id="stopped server"),
+        pytest.param(None, (), False, id="no VM"),
+    ],
+)
+def test_server_that_was_started_just_before_the_run_is_booting(machine, known_servers, is_booting):
+    starts = ServerStarts(lambda: [KEPT, node_plan(Action.KEEP, node_facts(Verdict.JOINING, machine))])
+
+    assert starts.is_one_booting(K3sFacts(is_wanted=True, known_servers=known_servers), 180) is is_booting
 
 
 def test_vm_that_has_failed_to_start_no_longer_counts():
