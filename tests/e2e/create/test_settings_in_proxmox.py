@@ -90,6 +90,16 @@ def test_custom_network_file_without_the_configured_address_is_reported(lab: Lab
     assert f"{FILE} does not contain the address {address} from CLOUD_IP_CONFIG_3" in plan.text
 
 
+def test_custom_network_file_with_the_configured_address_does_not_block_a_rebuild(lab: Lab, homelab: Homelab) -> None:
+    address = lab.readdressed("127.10.2.77")
+    own_file(lab, "network", f"version: 2\nethernets:\n  eth0:\n    addresses: [{address}/16]")
+
+    plan = homelab("plan", *NEW_SYSTEM, CLOUD_IP_CONFIG_3=f"ip={address}/16,gw={lab.readdressed('127.10.0.1')}")
+
+    assert plan.exit_code == 0, plan.text
+    assert "does not contain the address" not in plan.text
+
+
 def test_vm_that_is_down_is_started_instead(lab: Lab, homelab: Homelab) -> None:
     lab.reset("stopped")
     change(lab, 102, balloon="3072")

@@ -7,7 +7,11 @@ import pytest
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import Refused, split_hints
-from homelab.health_checker.disk_facts.missing_storage import find_lost_disks, find_vms_without_storage
+from homelab.health_checker.disk_facts.missing_storage import (
+    find_lost_disks,
+    find_missing_storage,
+    find_vms_without_storage,
+)
 from homelab.model import Verdict
 from homelab.model.proxmox import StorageUsage
 from homelab.planning.specification.data_disk import OPTIONS
@@ -160,3 +164,10 @@ def test_running_vm_costs_no_request_unless_its_storage_is_in_doubt(usages, fact
     findings, pve = check_running(usages, **facts)
 
     assert (findings, pve.mock_calls) == ([], [])
+
+
+def test_storage_that_is_limited_to_other_hosts_is_not_called_renamed_or_removed():
+    pve = Mock(["list_vm_disks"], **{"list_vm_disks.side_effect": ELSEWHERE})
+
+    assert find_missing_storage(pve, vm()) is None
+    pve.list_vm_disks.assert_called_once_with("pve1", "local-zfs", 107)
