@@ -8,7 +8,7 @@ from homelab.context import Context
 from homelab.errors import Failed, or_none
 from homelab.k3s_manager.backup import archive, catalog
 from homelab.k3s_manager.backup.retention import BackupFile
-from homelab.model import K3sFacts, NodeFacts, Plan, VmRow
+from homelab.model import K3sFacts, NodeFacts, Plan, Verdict, VmRow
 from homelab.model.settings import NodeConfig
 from homelab.recovery import deleted_vms, missing_machines, surviving_copies
 from homelab.recovery.dead_host_steps import CopyRecovery, has_etcd_peers
@@ -36,8 +36,8 @@ class Remains(NamedTuple):
     backup_uncertainty: str
     """Why a backup, or a newer one, may exist although it was not found."""
     k3s: K3sFacts
-    outside_names: Sequence[str]
-    """The lost servers that were outside Proxmox, including those that have been given a block to replace them."""
+    replaced_outsiders: Sequence[str]
+    """The lost servers that were outside Proxmox, and have been given a block whose VM will replace them."""
 
     @property
     def lost_hosts(self) -> list[str]:
@@ -102,15 +102,15 @@ def search(context: Context, plan: Plan) -> Remains | None:
     }
     backup, uncertainty = catalog.find_restorable(context, machines.cluster) if loss.is_cluster_lost else (None, "")
     loss = loss._replace(copies=(*possible, *sources), backup_at=backup.created_at if backup else None)
-    outside = [*(server.name for server in machines.outside), *_list_replaced_outsiders(machines, backup)]
-    return Remains(loss, machines, nodes, blocks, sources, deleted, movable, backup, uncertainty, plan.k3s, outside)
+    replaced = _list_replaced_outsiders(nodes, backup)
+    return Remains(loss, machines, nodes, blocks, sources, deleted, movable, backup, uncertainty, plan.k3s, replaced)
 
 
-def _list_replaced_outsiders(machines: MissingMachines, backup: BackupFile | None) -> list[str]:
+def _list_replaced_outsiders(nodes: Sequence[NodeFacts], backup: BackupFile | None) -> list[str]:
     """Return the servers whose block has no VM yet, and that the backup knows only as machines outside Proxmox."""
     manifest = or_none(partial(archive.read_manifest, backup.path)) if backup else None
     members = manifest.members if manifest else ()
-    absent = machines.loss.missing - {*machines.dead_hosts, *(server.name for server in machines.outside)}
+    absent = {node.config.vm_name for node in nodes if node.verdict is Verdict.ABSENT}
     return [member.name for member in members if member.is_server and member.vm is None and member.name in absent]
 
 
