@@ -5,7 +5,7 @@ import json
 import pytest
 
 from support.scenarios import world
-from support.scenarios.nights import begin_night, is_locked, list_archives, pass_nights
+from support.scenarios.nights import DAY_S, begin_night, is_locked, list_archives, pass_nights
 
 NAME = "k3s-vm-pve3"
 
@@ -59,6 +59,17 @@ def test_volume_is_backed_up_to_another_host_in_silence_and_old_archives_expire(
     assert "freeze-fs-on-backup=0" in lab.shell("pve3", "qm config 102")
     backup = json.loads(home.must("status", "--json").out)["nodes"][2]["backup"]
     assert backup["volume"] == max(archives[backup["host"]])
+
+
+def test_laptop_reports_an_overdue_first_backup_before_the_schedules_daily_check_does(home):
+    def list_findings():
+        return [finding["kind"] for finding in json.loads(home.laptop("status", "--json").out)["health"]]
+
+    home.clock.advance(DAY_S)
+    assert "volume-without-backup" not in list_findings()
+
+    home.clock.advance(2 * DAY_S)
+    assert "volume-without-backup" in list_findings()
 
 
 @pytest.mark.parametrize(

@@ -140,8 +140,9 @@ def _await_night(survey: Survey, node: NodeFacts, unsaved: Protection, recorded:
     except planner.NoBackup as refusal:
         return unsaved._replace(reason=refusal.problem, is_failure=True)
 
-    # Only the schedule's machine has these records. Elsewhere, an old archive of homelab shows that one is overdue.
-    since = records.find_needed_since(context.journal, node.config.vm_name)
+    # Only the schedule's machine records this time. If it has not said, an old archive shows that one is overdue.
+    name = node.config.vm_name
+    since = context.result.backup_needed_since.get(name) or records.find_needed_since(context.journal, name)
     has_had_one = parse_archive_name(survey.read_last_backup(vm).volume) is not None
     is_catching_up = not recorded and (node.config.is_often_off or any(one.status.lock for one in survey.vms))
     if is_catching_up or (since is None and not has_had_one) or _is_too_early(context, (), unsaved, since):
