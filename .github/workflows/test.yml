@@ -21,8 +21,13 @@ jobs:
       matrix:
         include:
           - os: ubuntu-24.04
+            python: "3.15"
+            tests: scripts/test --all
+          - os: ubuntu-24.04
+            python: "3.11" # the schedule's Python on Proxmox VE 8
             tests: scripts/test --all
           - os: macos-latest
+            python: "3.15"
             tests: scripts/test
     runs-on: ${{ matrix.os }}
     timeout-minutes: 90
@@ -32,7 +37,7 @@ jobs:
           fetch-depth: 0
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version: ${{ matrix.python }}
       - run: scripts/demo
       - run: ${{ matrix.tests }}
 

@@ -39,7 +39,7 @@ GNU_ONLY = re.compile(
 OPENS_LINUX_FILE = re.compile(r"""(?:Path|open)\(f?["'](/(?:proc|sys|run|etc/os-release)[^"']*)""")
 
 
-@pytest.mark.parametrize("python", [(3, 11), (3, 12), (3, 13), (3, 14)], ids=str)
+@pytest.mark.parametrize("python", [(3, 11), (3, 12), (3, 13), (3, 14), (3, 15)], ids=str)
 def test_each_locked_package_has_a_wheel_for_apple_silicon(python):
     """Intel Macs are excluded, because cryptography no longer publishes a wheel for them."""
     platforms = list(tags.mac_platforms((13, 0), "arm64"))
