@@ -104,7 +104,10 @@ def delete(call: Call) -> None:
 def _configured(call: Call, storage: Storage) -> dict[str, Any]:
     flags = {name: int(value) for name, value in storage.options.items() if name in storages.FLAGS}
     digest = hashlib.sha1(call.world.pve.read(storages.CONFIG)).hexdigest()
-    return {**storage.options, **flags, "digest": digest, "storage": storage.name, "type": storage.type}
+    row = {**storage.options, **flags, "digest": digest, "storage": storage.name, "type": storage.type}
+    if "content-dirs" in row and call.world.profile.release.startswith("8."):  # before libpve-storage-perl 9.1.17
+        return row | {"content-dirs": dict(part.split("=", 1) for part in split_list(storage.options["content-dirs"]))}
+    return row
 
 
 def _is_wanted(call: Call, storage: Storage) -> bool:
