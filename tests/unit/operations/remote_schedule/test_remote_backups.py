@@ -168,6 +168,38 @@ def test_no_newer_backup_displaces_that_of_an_unfinished_restore(app, nas, here)
     assert (list(here.iterdir()), app.report.warnings) == ([in_use], ())
 
 
+def fetch_series(app, nas, newest):
+    settings = config.load(app.env_file, app.via)
+    state = STATE._replace(backup=f"{THERE}/{newest}")
+    backups.fetch_series(settings, Machine("me@nas", NAME, nas, CLOCK), state, app.report)
+
+
+def test_schedule_that_goes_hands_over_all_of_its_own_backups(app, nas, here):
+    own = [store(nas.home / THERE, age_days) for age_days in (1, 2, 3, 20)]
+    store(here, 2)
+    store(nas.home / THERE, 2, series="ffffffff")
+
+    fetch_series(app, nas, own[0])
+
+    assert (sorted(path.name for path in here.iterdir()), app.report.warnings) == (sorted(own), ())
+
+
+def test_older_backup_that_cannot_be_fetched_is_a_warning(app, nas, here):
+    newest = store(nas.home / THERE, 1)
+    store(nas.home / THERE, 2, content=b"damaged")
+
+    fetch_series(app, nas, newest)
+
+    assert [path.name for path in here.iterdir()] == [newest]
+    assert ["the older backups" in warning for warning in app.report.warnings] == [True]
+
+
+def test_no_backups_are_fetched_from_a_folder_that_no_backup_names(app, nas):
+    fetch_series(app, nas, "passwd")
+
+    assert nas.commands == []
+
+
 def test_invalid_settings_are_left_to_the_restore(app, nas):
     app.env_file.write_text("SCHEDULE_ON=me@nas\n")
 
