@@ -153,6 +153,7 @@ SNIPPET_ON = _line_pattern(
     rf"(?P<kind>user|vendor) snippet (?:none|(?P<snippet>{SNIPPET_PATTERN})) ran on (?P<volume>\S+)"
 )
 UPDATED = _line_pattern(r"packages updated (?P<when>\S+)")
+BACKUP_CRASH = _line_pattern(r"went down during a backup (?P<when>\S+)")
 DATA_DISK = _line_pattern(
     r"data disk (?:(?P<new>not used yet)|(?P<volume>\S+), in use since (?P<when>\S+), generation (?P<generation>\S+))"
 )
@@ -209,6 +210,8 @@ def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         yield SETUP_SCRIPT, f"setup script {record.setup_script}"
     if record.updated_at is not None:
         yield UPDATED, f"packages updated {format_time(record.updated_at)}"
+    if record.crashed_in_backup_at is not None:
+        yield BACKUP_CRASH, f"went down during a backup {format_time(record.crashed_in_backup_at)}"
     yield from _data_disk_lines(record)
     if job := record.hourly_job:
         yield HOURLY_JOB, f"hourly job {job.version} installed on {job.volume}"
@@ -351,6 +354,7 @@ def _parse_notes(text: str) -> VmRecord:
         setup_script=first(SETUP_SCRIPT)["digest"],
         refused_image=first(REFUSED_IMAGE)["sum"],
         updated_at=parse_time(first(UPDATED)["when"]),
+        crashed_in_backup_at=parse_time(first(BACKUP_CRASH)["when"]),
         noted_key=RecordedHostKey(host_key["system"], host_key["key"]) if host_key["key"] else None,
         is_key_unseen=host_key["unseen"] != "",
         data_disk=None if used_since is None else DataDisk(data_disk["volume"], used_since, _generation(data_disk)),

@@ -22,6 +22,7 @@ LINES = [
     ("image", KnownImage(SUM, AT, "a.img"), f"image {SUM} of {WHEN}\n\nhomelab: image {SUM} is named a.img"),
     ("refused_image", SUM, f"not renewed with image {SUM}"),
     ("updated_at", AT, f"packages updated {WHEN}"),
+    ("crashed_in_backup_at", AT, f"went down during a backup {WHEN}"),
     ("noted_key", RecordedHostKey("u on a:b", "ssh-ed25519 AAAA"), "SSH host key of u on a:b: ssh-ed25519 AAAA"),
     ("is_key_unseen", True, "SSH host key not seen yet"),
     ("data_disk", DataDisk("a:b", AT, "g"), f"data disk a:b, in use since {WHEN}, generation g"),
