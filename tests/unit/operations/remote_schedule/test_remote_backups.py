@@ -1,6 +1,7 @@
 """`backup --list` and `restore` use the backups on the schedule's machine, whatever state that machine is in."""
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -9,6 +10,7 @@ import pytest
 from homelab import config
 from homelab.cli import remote_backups
 from homelab.cli.app import main
+from homelab.cli.commands import backup as backup_command
 from homelab.cli.common import App
 from homelab.context.lifecycle import locate_state_dir
 from homelab.errors import CannotBegin, TimedOut
@@ -24,11 +26,21 @@ from homelab.state.journal import Journal
 from homelab.state.records.rollback_progress import record_rollback_start
 from support.always_on import AlwaysOn, connect_machines
 from support.remote_schedule import NAME, STATE
+from unit.backup_home import BackupHome
 
 NOW = 1_800_000_000
 CLOCK = Mock(SystemClock, now=lambda: NOW)
 CONTENT = (Path(__file__).parents[3] / "data/backup-60002c53.tar.gz").read_bytes()
 THERE = f".local/share/{NAME}/data/homelab/backups"
+
+
+@pytest.fixture(autouse=True)
+def proxmox(tmp_path, monkeypatch):
+    home = BackupHome(tmp_path / "state", day=NOW / DAY_S)
+    home.pve.listed_vms = [Mock(vmid=107)]
+    home.pve.listed_vms[0].name = "photos"
+    monkeypatch.setattr(backup_command, "opened", lambda *_, **__: nullcontext(home.open()))
+    return home
 
 
 @pytest.fixture
@@ -80,6 +92,33 @@ def test_each_backup_of_both_machines_is_listed_once(nas, here, write_env, capsy
     assert [one["machine"] for one in listed["backups"]] == ["me@nas", None, "me@nas"]
     assert {one["size_bytes"] for one in listed["backups"]} == {len(CONTENT)}
     assert listed["warnings"] == []
+
+
+@pytest.mark.usefixtures("nas")
+def test_archives_of_the_volumes_are_listed_too_but_not_the_owners(proxmox, write_env, capsys):
+    old, new = (proxmox.save(NOW / DAY_S - age_days) for age_days in (2, 1))
+    proxmox.save(NOW / DAY_S - 1, is_ours=False)
+
+    listed = list_as_json(write_env(), capsys)["archives"]
+    assert [(one["volume"], one["host"], one["vm"]) for one in listed] == [
+        (old, "pve1", "photos"),
+        (new, "pve1", "photos"),
+    ]
+
+    proxmox.pve.listed_vms = []
+    main(["--env", str(write_env()), "backup", "--list"], clock=CLOCK)
+    assert capsys.readouterr().out.splitlines()[-2].split() == ["2d", "5", "GiB", "gone", "pve1", old]
+
+
+@pytest.mark.usefixtures("nas")
+def test_list_says_when_archives_may_be_missing_and_needs_no_proxmox(proxmox, here, write_env, capsys, monkeypatch):
+    store(here, 1)
+    proxmox.offline = ["pve2"]
+    assert "pve2 is offline" in list_as_json(write_env(), capsys)["warnings"][0]
+
+    monkeypatch.setattr(backup_command, "opened", Mock(side_effect=TimedOut("pve1")))
+    listed = list_as_json(write_env(), capsys)
+    assert (len(listed["backups"]), listed["archives"], len(listed["warnings"])) == (1, None, 1)
 
 
 @pytest.mark.usefixtures("nas")
