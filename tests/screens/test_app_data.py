@@ -4,6 +4,7 @@ import pytest
 
 from pvelab.lab import Lab, LabSpec, nodes_called
 from support.clock import SteppingClock
+from support.scenarios.app_volumes import LONGHORN, add_volume
 from support.scenarios.nights import list_archives, pass_nights
 from support.scenarios.saved_home import volume_of
 from support.screens import read_day, read_recovery
@@ -62,6 +63,19 @@ def test_single_drive(lab, home, screens):
     day = read_day(home)
 
     assert (len(list_archives(lab, "pve1")), day.text.count("ALERT"), day.exit_code) == (3, 1, 0)
+    assert day.text == screens
+
+
+@pytest.mark.parametrize("lab", ["1"], indirect=True)
+def test_longhorn_volume_and_an_unmounted_usb_disk(lab, home, screens):
+    lab.shell("pve1", "mkdir -p /mnt/usb && pvesm add dir usb-disk --path /mnt/usb --content backup")
+    lab.fault("pod-on", node="k3s-vm-pve1", kind="local-path", pod="photos")
+    add_volume(lab, "wiki", LONGHORN)
+    pass_days(home, 2)
+
+    day = read_day(home)
+
+    assert (len(list_archives(lab, "pve1")), day.text.count("ALERT"), day.exit_code) == (2, 1, 0)
     assert day.text == screens
 
 

@@ -9,6 +9,7 @@ from homelab.clients.proxmox.parsers import AgentFileSystem, parse_backup_jobs
 from homelab.errors import Refused
 from homelab.health_checker.findings.survey import Survey
 from homelab.k3s_manager import K3sManager
+from homelab.k3s_manager.workloads.pod_health import VOLUMES
 from homelab.model import (
     GIB,
     Action,
@@ -115,6 +116,8 @@ class BackupHome:
         self.contents = {}
         self.saved_configs = {}
         self.volumes, self.pods, self.jobs, self.tasks, self.active_tasks = [volume()], [], [], [], []
+        self.workloads = {}
+        self.fstab = ""
         self.file_systems = [AgentFileSystem("/", 10 * GIB, 50 * GIB, 0)]
         own = vm({"scsi0": "local-lvm:vm-107-disk-0,size=50G", "scsi20": DATA_DISK, **(values or {})})
         self.nodes = [node_facts(Verdict.HEALTHY, own, config=node_config(**block))]
@@ -123,7 +126,9 @@ class BackupHome:
         self.commands = []
         self.pve = self._build_proxmox(hosts)
         self.k3s = Mock(spec=K3sManager)
-        self.k3s.list_objects.side_effect = lambda _path: self.volumes
+        self.k3s.list_objects.side_effect = lambda path: (
+            self.volumes if path == VOLUMES else self.workloads.get(path, [])
+        )
         self.k3s.stream_pods.side_effect = lambda: iter(self.pods)
 
     def _build_proxmox(self, hosts):
@@ -148,6 +153,7 @@ class BackupHome:
         pve.schedule_times.side_effect = schedule_times
         pve.tasks.side_effect = lambda *_, is_active=False, **__: self.active_tasks if is_active else self.tasks
         pve.agent_file_systems.side_effect = lambda *_: tuple(self.file_systems)
+        pve.agent_file_read.side_effect = lambda *_: answer(self.fstab)
         pve.vm_config.side_effect = lambda *_, **__: self.vm.config
         pve.run_backup_command.side_effect = lambda host, words: self.commands.append((host, " ".join(words)))
         pve.allocated_bytes.return_value = 0

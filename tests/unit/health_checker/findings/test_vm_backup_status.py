@@ -8,8 +8,10 @@ from homelab.health_checker.findings import vm_backup_status
 from homelab.health_checker.findings.vm_backups import find_unprotected_vms
 from homelab.model import GIB
 from unit.backup_home import (
+    FIRST,
     FORBIDDEN,
     HDD,
+    HOST_NAME,
     JOB,
     LOCAL,
     LOCAL_LVM,
@@ -21,6 +23,7 @@ from unit.backup_home import (
     task,
     volume,
 )
+from unit.builders import k3s_node
 
 HOST_SURVIVED = "the backups survive a dead drive or a dead host"
 MEDIA = {"scsi1": "local-lvm:vm-107-disk-2,size=50G,backup=0"}
@@ -66,6 +69,103 @@ def test_data_is_called_backed_up_only_with_a_recent_archive_that_has_it(tmp_pat
         home.save(*archive)
 
     assert lines_of(home) == lines
+
+
+DB_SAVED = "the volume apps/db: backed up 2h ago to nas"
+WIKI_OUTSIDE = "the volume apps/wiki: not covered by homelab (outside its VMs)"
+
+
+@pytest.mark.parametrize(
+    ("wiki", "line"),
+    [
+        pytest.param(
+            volume("wiki", (), source={"csi": {"driver": "driver.longhorn.io"}}),
+            "the volume apps/wiki: not covered by homelab (Longhorn)",
+            id="Longhorn",
+        ),
+        pytest.param(volume("wiki", (), source={"nfs": {"path": "/wiki"}}), WIKI_OUTSIDE, id="NFS"),
+        pytest.param(volume("wiki", source={"hostPath": {"path": "/mnt/nas/wiki"}}), WIKI_OUTSIDE, id="a share"),
+        pytest.param(volume("wiki", source={"local": {"path": "/mnt/tank/wiki"}}), WIKI_OUTSIDE, id="a controller"),
+        pytest.param(volume("wiki", ("metal",)), WIKI_OUTSIDE, id="a machine outside .env"),
+        pytest.param(volume("wiki", (SECOND,)), "the volume apps/wiki: unknown (its VM cannot be read)", id="off"),
+    ],
+)
+def test_data_that_no_archive_has_is_named_beside_the_rest_and_alone(tmp_path, wiki, line):
+    home = BackupHome(tmp_path, NAS, values={"hostpci0": "01:00", "agent": "1"})
+    home.add_second_vm(is_off=True)
+    home.members.append(k3s_node("metal", labels={HOST_NAME: "metal"}, system_uuid="another"))
+    home.fstab = "nas:/apps /mnt/nas nfs defaults"
+    home.file_systems += [AgentFileSystem("/var/lib/rancher", 0, 0, 20), AgentFileSystem("/mnt/tank", 0, 0)]
+    home.volumes.append(wiki)
+    home.save(100, "nas")
+    assert lines_of(home) == [line, DB_SAVED, HOST_SURVIVED]
+
+    home.volumes = [wiki]
+    assert lines_of(home) == [line]
+
+
+def test_volume_that_may_be_on_two_vms_is_not_backed_up_by_the_archive_of_one(tmp_path):
+    home = BackupHome(tmp_path, NAS, hosts=("pve1", "pve2"))
+    home.add_second_vm()
+    home.volumes = [volume(nodes=(FIRST, SECOND))]
+    home.save(100, "nas")
+
+    assert lines_of(home)[0] == "not backed up yet; the schedule will use nas"
+
+
+@pytest.mark.parametrize(
+    ("saved", "line"),
+    [
+        pytest.param([(100, "nas", True), (100.05, "local", False)], "2h ago to nas", id="ours is safer"),
+        pytest.param([(100, "nas", False), (100.05, "local", True)], "2h ago to nas", id="the owner's is safer"),
+        pytest.param([(97, "nas", True), (100, "local", False)], "2h ago to local on pve1", id="the safer one is old"),
+        pytest.param([(99, "local", True), (100, "local", False)], "2h ago to local on pve1", id="equally safe"),
+    ],
+)
+def test_safer_of_two_recent_backups_counts(tmp_path, saved, line):
+    home = BackupHome(tmp_path, NAS)
+    for day, name, is_ours in saved:
+        home.save(day, name, is_ours=is_ours)
+
+    assert lines_of(home)[0] == f"backed up {line}"
+
+
+def test_job_that_has_stopped_is_reported_although_our_backups_have_taken_over(tmp_path):
+    home = BackupHome(tmp_path, NAS)
+    home.jobs = [JOB]
+    home.save(100, "nas", is_ours=False)
+    find_unprotected_vms(home.survey())
+    home.save(103, "nas")
+    home.go_to(103.5)
+
+    assert [one.subject for one in find_unprotected_vms(home.survey())] == [f"{FIRST}/overdue"]
+
+
+@pytest.mark.parametrize(
+    ("added", "settings", "words"),
+    [
+        pytest.param([], {}, "Connect a NAS", id="nothing else"),
+        pytest.param([HDD], {}, "The next nightly backup will go to hdd on pve1.", id="a free drive"),
+        pytest.param([HDD._replace(free_bytes=GIB)], {}, "skip hdd on pve1", id="a full drive"),
+        pytest.param([LOCAL._replace(name="hdd")], {}, "the storage hdd is mounted on pve1", id="an unmounted drive"),
+        pytest.param([NAS._replace(is_active=False)], {}, "the storage nas is mounted", id="a dead NAS"),
+        pytest.param([NAS._replace(is_active=False, is_enabled=False)], {}, "Connect a NAS", id="a disabled NAS"),
+        pytest.param([PBS], {}, "job of yours can use the storage pbs", id="a backup server"),
+        pytest.param([NAS], {"recipients": ("age1",)}, "BACKUP_RECIPIENTS, the backups skip the storage nas", id="age"),
+        pytest.param([HDD], {"covers_volumes": False}, "let a backup job use it", id="no nightly backups"),
+    ],
+)
+def test_advice_is_about_the_next_backup_and_names_a_skipped_storage(tmp_path, added, settings, words):
+    home = BackupHome(tmp_path, *added)
+    home.change_backup_settings(**settings)
+    home.save(100)
+
+    (finding,) = find_unprotected_vms(home.survey())
+
+    assert (words in finding.problem.cure, "Connect" in finding.problem.cure) == (
+        True,
+        "Connect" in words or words.startswith("let"),
+    )
 
 
 def test_vms_that_wait_for_different_hosts_share_a_line(tmp_path):
