@@ -16,10 +16,11 @@ from pathlib import Path
 import pytest
 
 from homelab.errors import Failed
+from homelab.guest.storage.set_aside import list_set_aside
 from homelab.operations.volume_restore import transfer
 from homelab.operations.volume_restore.host import Host
 from homelab.operations.volume_restore.image import Image, SavedDirectory, select_directory
-from homelab.operations.volume_restore.swap import LiveDirectory, list_set_aside
+from homelab.operations.volume_restore.swap import LiveDirectory
 from homelab.operations.volume_restore.volumes import Volume
 from support.unpacking_host import ThisMachine
 

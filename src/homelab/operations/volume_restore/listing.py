@@ -5,9 +5,9 @@ from collections.abc import Sequence
 
 from homelab.context import Context
 from homelab.errors import ExitCode, Failed, Problem
+from homelab.guest.storage.set_aside import list_set_aside
 from homelab.operations.volume_restore.archives import Backup, list_backups
 from homelab.operations.volume_restore.survey import Survey, take_survey
-from homelab.operations.volume_restore.swap import list_set_aside
 from homelab.operations.volume_restore.volumes import Volume
 from homelab.report import Report
 from homelab.report.text import align_columns
