@@ -24,6 +24,7 @@ class Identity:
     """Each machine's certificate and host key, the user's key pair, the token's secret and the image signing key."""
 
     authority_pem: bytes
+    renewed_authority_pem: bytes
     certificates: Mapping[str, certs.Issued]
     foreign: Mapping[str, certs.Issued]
     host_keys: Mapping[str, certs.SshKeyPair]
@@ -48,6 +49,7 @@ def new_identity(spec: LabSpec, network: Network, image_key: SigningKey) -> Iden
     addresses = node_addresses(spec, network)
     return Identity(
         authority_pem=authority.certificate_pem,
+        renewed_authority_pem=authority.renew(),
         certificates={name: certs.node_certificate(authority, name, spec.domain, at) for name, at in addresses.items()},
         foreign={name: certs.node_certificate(stranger, name, spec.domain, at) for name, at in addresses.items()},
         host_keys={name: certs.ssh_key_pair(f"root@{name}") for name in (*addresses, *spec.k3s_servers)},

@@ -100,7 +100,7 @@ def test_state_of_another_cluster_with_the_same_node_names_is_left_alone(lab: La
         homelab(**ONLY_PVE3, **NO_JOIN)
     lab.shell("pve1", "pvesh delete /pools/homelab-run")
     (known,) = homelab.home.glob("state/homelab/*/cluster.json")
-    known.write_text(re.sub('"identity": "[^"]+"', '"identity": "00:11"', known.read_text()))
+    known.write_text(re.sub('"(identity|ca_key)": "[^"]+"', r'"\1": "00:11"', known.read_text()))
     theirs = (known.parent / "journal.jsonl").read_text()
 
     assert homelab(**ONLY_PVE3, **NO_JOIN).exit_code == 0
