@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from pvelab.k3s.endpoint import Served
 from pvelab.network.sshd import SshRequest
-from pvelab.network.writes import is_api_write, is_program_write
+from pvelab.network.writes import is_alarm, is_api_write, is_program_write
 from pvelab.proxmox.state import ApiRequest
 
 NEVER_TOLD = 255
@@ -77,6 +77,7 @@ class RequestLog:
     def add_ssh(self, request: SshRequest) -> None:
         """Append a command line for a node, a guest or an external server."""
         first = request.executed[0].argv if request.executed else ()
+        has_write = any(is_program_write(one.argv, one.writes) for one in request.executed)
         self.add(
             Request(
                 via="ssh",
@@ -84,7 +85,7 @@ class RequestLog:
                 what=request.command_line,
                 argv=first,
                 programs=tuple(one.argv for one in request.executed),
-                is_write=any(is_program_write(one.argv, one.writes) for one in request.executed),
+                is_write=has_write and not is_alarm(request.command_line),
                 status=NEVER_TOLD if request.exit_code is None else request.exit_code,
             )
         )

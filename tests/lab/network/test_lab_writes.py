@@ -23,6 +23,7 @@ from pvelab.network.writes import is_api_write, is_command_write, is_program_wri
         "curl -sk https://127.0.0.1:6443/ping",
         "pvesm path local:iso/x.img\nstat -c %s /x",
         "k3s --version",
+        "sudo -n sh -s homelab-alarm",
         "qm guest cmd 100 network-get-interfaces",
         "qm cloudinit dump 100 user",
         "find /run -maxdepth 1 -name '*.part'",
