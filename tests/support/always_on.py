@@ -17,6 +17,7 @@ from homelab.clients.ssh.shell import CommandResult, SshPool
 from homelab.operations.remote_schedule import launcher, machine, program
 from homelab.operations.remote_schedule.machine import Machine
 from homelab.runtime.invocation import use_env_file
+from pvelab.proxmox.commands.alarms import Timer
 from pvelab.workstation.account import make_account
 from support.scenarios.harness import Run
 
@@ -28,6 +29,8 @@ class AlwaysOn:
         self.home = Path(self.account["HOME"])
         self.clock = clock
         self.is_dead = False
+        self.skips_runs = True
+        """The runs that a test leaves out count as having postponed the watcher's alarm."""
         self.mac = "02:00:00:00:00:01"
         self.commands = []
         self.before = lambda _words: None
@@ -47,6 +50,10 @@ class AlwaysOn:
     def is_scheduled(self):
         crontab = self.folder / "crontab"
         return crontab.exists() and f"{self.root}/homelab " in crontab.read_text()
+
+    def has_schedule(self, name):
+        crontab = self.folder / "crontab"
+        return crontab.exists() and f"/{name}/homelab " in crontab.read_text()
 
     def tick(self, *options):
         """Start a scheduled run."""
@@ -113,6 +120,33 @@ def connect_machines(by_name, patch):
     patch.setattr(machine, "Machine", after_login)
     patch.setattr(SshPool, "other", lambda _pool, host, _user: by_name[host])
     patch.setattr(program, "pack", bytes)
+    make_up_for_skipped_runs(by_name, patch)
+
+
+def make_up_for_skipped_runs(by_name, patch):
+    """Keep a watcher quiet while its schedule could run, because most tests let hours pass between two runs."""
+    elapse = Timer.elapse
+
+    def find_last_run(timer):
+        """Return when the last of the skipped runs would have postponed this timer, or 0 if none would have."""
+        for name, one in by_name.items():
+            if one.skips_runs and one.has_schedule(timer.name.removesuffix("-alarm.timer")):
+                host = timer.world.nodes.get(name)
+                if host and not host.is_up:
+                    return host.down_since
+                return 0 if one.is_dead else timer.node.clock.now()
+        return 0
+
+    async def elapse_after_last_run(timer):
+        if timer.node.units.get(timer.name) is not timer:
+            return
+        left_s = find_last_run(timer) + timer.delay_s - timer.node.clock.now()
+        if left_s >= 1:
+            timer.node.clock.after(left_s, timer.elapse)
+        else:
+            await elapse(timer)
+
+    patch.setattr(Timer, "elapse", elapse_after_last_run)
 
 
 @pytest.fixture

@@ -1,6 +1,12 @@
-"""Makes a TLS context accept the same private CAs on every Python version."""
+"""Handles the certificates of private CAs, so that they work on every Python version and on other machines."""
 
+import re
 import ssl
+
+
+def keep_certificates(text: str) -> str:
+    """Return the certificates in the text of a PEM file, without any private key beside them."""
+    return "\n".join(re.findall(r"-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----", text))
 
 
 def relax_x509_checks(context: ssl.SSLContext) -> ssl.SSLContext:

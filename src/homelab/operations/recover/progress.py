@@ -4,6 +4,7 @@ import shlex
 from enum import Enum, auto
 from functools import partial
 
+from homelab.alerts import watcher
 from homelab.context import Context, schedule_control
 from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.errors import Failed, Refused, join_hints, or_none, run_hint
@@ -38,6 +39,8 @@ def advance(context: Context, *, has_run_command: bool) -> Act | Halt:
 
 
 def _advance(context: Context, progress: Progress, *, has_run_command: bool) -> Act | Halt:
+    if not progress.done:
+        watcher.excuse_recovery(context)
     if has_run_command or _has_next_act_happened(context, progress):
         progress = _record_success(context, progress)
 
