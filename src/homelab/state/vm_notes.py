@@ -422,6 +422,7 @@ def _downtime_to_json(downtime: Downtime) -> dict[str, object]:
         "pending": dict(downtime.pending),
         "new_disks": dict(downtime.new_disks),
         "verify": downtime.needs_verification,
+        "moves_to": downtime.moves_to,
     }
     return {key: value for key, value in fields.items() if value}
 
@@ -445,6 +446,7 @@ def _downtime_or_none(line: Mapping[str, str]) -> Downtime | None:
             pending=_read_texts(fields.get("pending", {})),
             new_disks=_read_texts(fields.get("new_disks", {})),
             needs_verification=bool(fields.get("verify")),
+            moves_to=str(fields.get("moves_to", "")),
         )
     except (ValueError, AttributeError):
         return downtime

@@ -13,7 +13,7 @@ def find_stale_locks(survey: Survey) -> Iterator[HealthFinding]:
     """Yield a finding for each lock that no task explains. Only a locked VM costs requests. Raises Failed."""
     for node in survey.running:
         vm = node.found
-        if vm.status.lock and _is_stale(survey.context, vm):
+        if vm.status.lock and is_lock_stale(survey.context, vm):
             problem = Problem(
                 f"{vm.title} is locked ({vm.status.lock}), but no Proxmox task is working on it",
                 "homelab cannot repair a locked VM, and Proxmox cannot back it up",
@@ -23,7 +23,8 @@ def find_stale_locks(survey: Survey) -> Iterator[HealthFinding]:
             yield HealthFinding(HealthKind.STALE_LOCK, name, Severity.WARNING, problem, label=node.label)
 
 
-def _is_stale(context: Context, vm: VmFacts) -> bool:
+def is_lock_stale(context: Context, vm: VmFacts) -> bool:
+    """Return whether no running task explains the VM's lock. Raises Failed."""
     hosts = {vm.node}
     if context.cluster and vm.status.lock == "migrate":  # the task runs on the host that the VM is leaving
         hosts |= context.cluster.online_names

@@ -29,7 +29,7 @@ def plan_down_vm(node: NodeFacts, config: Config, k3s_facts: K3sFacts, *, is_pow
 
     if node.downtime and not node.downtime.stays_off:
         # homelab has shut it down, so no rule for the user's stops applies.
-        return plan_start(node, f"{node.reason}, because its restart was interrupted")
+        return plan_start(node, f"{node.reason}, because its {node.downtime.noun} was interrupted")
     if keep_reason := _keep_reason(node, stopped_vm):
         return NodePlan(node, Action.KEEP, keep_reason, rule=Rule.CHOICE)
     if has_just_booted(node):
