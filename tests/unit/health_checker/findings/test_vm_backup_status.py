@@ -99,6 +99,7 @@ def test_data_that_no_archive_has_is_named_beside_the_rest_and_alone(tmp_path, w
     home.volumes.append(wiki)
     home.save(100, "nas")
     assert lines_of(home) == [line, DB_SAVED, HOST_SURVIVED]
+    assert vm_backup_status.describe(read(home), home.clock.now())[0].endswith("known to have the volume apps/wiki.")
 
     home.volumes = [wiki]
     assert lines_of(home) == [line]
