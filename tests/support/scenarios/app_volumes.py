@@ -25,3 +25,20 @@ def add_volume(lab, claim, source):
     }
     volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": f"pvc-{claim}"}}
     create(lab, volume | {"spec": spec | source, "status": {"phase": "Bound"}})
+
+
+def describe_pod(node, source, *, is_read_only=False):
+    """Return the spec of a pod on this node that mounts one volume."""
+    mount = {"name": "data", "mountPath": "/data", "readOnly": is_read_only}
+    container = {"name": "main", "image": "app", "volumeMounts": [mount]}
+    return {"nodeName": node, "containers": [container], "volumes": [{"name": "data", **source}]}
+
+
+def add_pod(lab, name, spec):
+    create(lab, {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "namespace": "default"}, "spec": spec})
+
+
+def add_cron_job(lab, name, pod_spec):
+    spec = {"schedule": "@daily", "jobTemplate": {"spec": {"template": {"spec": pod_spec}}}}
+    metadata = {"name": name, "namespace": "default"}
+    create(lab, {"apiVersion": "batch/v1", "kind": "CronJob", "metadata": metadata, "spec": spec})
