@@ -10,7 +10,7 @@ from homelab.cli.commands import recover
 from homelab.cli.common import App
 from homelab.cli.options import CommandParser
 from homelab.context.cluster_lock import ClusterLock
-from homelab.errors import CannotBegin, ExitCode, Failed, Interrupted, Problem
+from homelab.errors import CannotBegin, ExitCode, Failed, Interrupted, NoNodeReached, Problem
 from homelab.model.recovery_step import Act, ActKind
 from homelab.operations.recover.progress import Halt
 from homelab.report import Report
@@ -20,6 +20,7 @@ from homelab.state.journal import Journal
 from homelab.state.records import recovery_progress
 from homelab.state.records.recovery_progress import Progress
 from support.changes import replace
+from unit.builders import config, node_config
 from unit.contexts import context
 
 REBUILD = Act(ActKind.HOMELAB, ("rebuild", "k3s-vm-pve3"))
@@ -28,7 +29,7 @@ REBUILD = Act(ActKind.HOMELAB, ("rebuild", "k3s-vm-pve3"))
 @pytest.fixture
 def opened(tmp_path, monkeypatch):
     """The context of a recovery that has one step left."""
-    plain = context(Mock([]), state_dir=tmp_path)
+    plain = context(Mock(["links"], links={"pve1": None}), state_dir=tmp_path)
     journal = Journal(tmp_path / "journal.jsonl", plain.clock)
     recovery_progress.record(journal, Progress([REBUILD], {"k3s-vm-pve3": "pve3"}, {}))
     lock = Mock(ClusterLock, **{"find_recovery.return_value": ""})
@@ -50,6 +51,16 @@ def test_schedules_own_copy_refuses_because_its_edits_would_be_overwritten(opene
 
     with pytest.raises(CannotBegin, match="the schedule's copy"):
         run(opened)
+
+
+@pytest.mark.parametrize(("count", "heading"), [(1, "Recover your only host"), (3, "Recover from a disaster")])
+def test_owner_of_a_home_without_any_host_is_sent_to_the_procedure(opened, count, heading):
+    opened.pve.links = {}
+
+    with pytest.raises(NoNodeReached) as refusal:
+        run(replace(opened, config=config(*map(node_config, range(1, count + 1)))))
+
+    assert heading in refusal.value.cure
 
 
 def test_interrupted_step_keeps_the_recovery_and_says_how_to_resume(opened, monkeypatch):
