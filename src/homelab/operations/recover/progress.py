@@ -167,6 +167,8 @@ def _replaces_nothing(act: Act) -> bool:
     match act.words:
         case ("qm", "stop" | "shutdown" | "destroy", _) | ("pvesm", "free", _) | ("stop", *_):
             return True
+        case ("ha-manager", "remove", _):
+            return True
         case ("mv", _, target):
             return target.startswith("/root/")
         case ("delete-vm", *options):
