@@ -17,7 +17,7 @@ import pytest
 
 from homelab.errors import Failed
 from homelab.guest.storage.set_aside import list_set_aside
-from homelab.operations.volume_restore import transfer
+from homelab.operations.volume_restore import one_path, transfer
 from homelab.operations.volume_restore.host import Host
 from homelab.operations.volume_restore.image import Image, SavedDirectory, select_directory
 from homelab.operations.volume_restore.swap import LiveDirectory
@@ -31,6 +31,7 @@ DRIVE_BYTES = 96 * MIB
 STORAGE = "/var/lib/rancher/k3s/storage"
 SAVED = f"{STORAGE}/pvc-1_media_photos"
 ODD_NAMES = (b"-rf", b"new\nline", b'it\'s $(id) "*"', b"caf\xe9", b"x" * 255)
+ODD_FOLDER = "-a \\n $(id) 'é'\n"
 ACL = struct.pack("<I", 2) + b"".join(
     struct.pack("<HHi", *entry) for entry in ((1, 6, -1), (2, 4, 1234), (4, 4, -1), (16, 4, -1), (32, 0, -1))
 )
@@ -47,12 +48,18 @@ def fill(volume):
     (volume / "film").write_bytes(os.urandom(2 * MIB))
     (volume / "hard link").hardlink_to(volume / "film")
     (volume / "link").symlink_to("/etc/hostname")
+    (volume / "door").symlink_to("/etc")
+    (volume / ODD_FOLDER).mkdir(mode=0o750)
+    (volume / ODD_FOLDER / "wanted").write_text("old")
+    (volume / ODD_FOLDER / "unwanted").write_text("old")
+    os.chown(volume / ODD_FOLDER, 997, 996)
     os.mkfifo(volume / "fifo")
     with (volume / "sparse").open("wb") as file:
         file.seek(32 * MIB)
         file.write(b"end")
     for name in ODD_NAMES:
         (volume / os.fsdecode(name)).write_bytes(name)
+        (volume / "albums" / os.fsdecode(name)).write_bytes(name)
     for path in (volume, volume / "link", volume / "film"):
         os.lchown(path, 999, 998)
     volume.chmod(0o2750)
@@ -174,3 +181,62 @@ def test_link_does_not_lead_out_of_the_backup_and_a_copy_is_private(machine, tmp
     assert list(leaked.iterdir()) == []
     assert [stat.S_IMODE(path.stat().st_mode) for path in (copy, copy / "film")] == [0o700, 0o700]
     assert ((copy / "link").readlink(), (copy / "albums/19.jpg").read_text()) == (Path("/etc/hostname"), "recent")
+
+
+def add_path(machine, file_system, volume, *parts):
+    """Bring one path of the backup into this directory, and return where it is."""
+    live = LiveDirectory(Volume("media/photos", "vm", str(volume), parts=parts), machine)
+    source = SavedDirectory(file_system, SAVED, parts)
+    assert file_system.has_path(source.wanted_path)
+    live.require_room(source.measure_bytes())
+    transfer.copy(source, live.receive, lambda _: None)
+    return one_path.put_back(live, 0)
+
+
+def test_single_files_and_folders_come_back_identical_and_replace_nothing(machine, tmp_path):
+    saved = back_up(tmp_path, 0)
+    file_system = open_backup(machine, tmp_path)
+    volume = tmp_path / "storage/it's $HOME"
+    volume.mkdir(parents=True)
+    names = [*(name.decode() for name in ODD_NAMES if name.isascii()), "albums", "link"]  # only text can be named
+
+    for _ in ("missing", "present"):
+        for name in names:
+            add_path(machine, file_system, volume, name)
+    assert add_path(machine, file_system, volume, ODD_FOLDER, "wanted") == f"{ODD_FOLDER}/wanted"
+    add_path(machine, file_system, volume, "film")
+
+    found = describe(volume)
+    expected = {name: facts for name, facts in saved.items() if name.partition("/")[0] in names}
+    assert {name: found[name] for name in expected} == expected
+    for name in names:
+        assert found[one_path.name_neighbour(name, 0, is_folder=name == "albums")] == saved[name]
+    assert (found[ODD_FOLDER], f"{ODD_FOLDER}/unwanted" in found) == (saved[ODD_FOLDER], False)
+    assert found["film"] == (*saved["film"][:3], 1, *saved["film"][4:])  # its other hard link was not asked for
+
+
+def test_link_in_the_backup_or_in_the_volume_leads_no_path_outside(machine, tmp_path, monkeypatch):
+    back_up(tmp_path, 0)
+    file_system = open_backup(machine, tmp_path)
+    volume, outside = tmp_path / "storage/photos", tmp_path / "outside"
+    (volume / ODD_FOLDER).mkdir(parents=True)
+    outside.mkdir()
+    (volume / "albums").symlink_to(outside)
+
+    assert (file_system.has_path(f"{SAVED}/door"), file_system.has_path(f"{SAVED}/door/passwd")) == (True, False)
+    assert add_path(machine, file_system, volume, "albums", "1.jpg") == "albums.restored-1970-01-01T000000Z/1.jpg"
+
+    def swap_in_a_link():
+        (volume / ODD_FOLDER).rmdir()
+        (volume / ODD_FOLDER).symlink_to(outside)
+
+    def run_after(change, command, **options):
+        if one_path.MOVE_INSIDE in command:
+            change()
+        return ThisMachine.run(machine, command, **options)
+
+    for parts, change in (((ODD_FOLDER, "wanted"), swap_in_a_link), (("film",), (volume / "film").touch)):
+        monkeypatch.setattr(machine, "run", partial(run_after, change))
+        with pytest.raises(Failed, match="cannot restore"):
+            add_path(machine, file_system, volume, *parts)
+    assert (list(outside.iterdir()), (volume / "film").read_text()) == ([], "")

@@ -255,7 +255,7 @@ def _dead_host(stage: Stage) -> None:
 
 @scenario("lost-files", seed="self-founded")
 def _lost_files(stage: Stage) -> None:
-    """Delete an app's files by mistake, and bring them back from the nightly backup."""
+    """Delete an app's file by mistake, and bring it back from the nightly backup. Then restore its whole volume."""
     stage.narrate(f"The app {NAME} keeps a file in its volume on k3s-vm-pve3.")
     path = write_file(stage, "k3s-vm-pve3", is_served=True)
     stage.wait_until(lambda: bool(_running_apps(stage)), "the app is running")
@@ -266,9 +266,16 @@ def _lost_files(stage: Stage) -> None:
     pods, vms = _running_apps(stage), stage.vms()
     stage.narrate("Without a claim, restore-volume lists what it can bring back:")
     stage.homelab("restore-volume", says=[f"default/{NAME}"])
-    stage.narrate("With a claim, it shows what it has found, and asks. --yes skips the question.")
-    stage.homelab("restore-volume", f"default/{NAME}", "--yes")
+    stage.narrate("With a file's path, it only adds that file, so it asks nothing:")
+    stage.homelab("restore-volume", f"default/{NAME}/note.txt")
     stage.check(stage.lab.shell("k3s-vm-pve3", f"cat {path}").strip() == CONTENT, "the file is back")
+    stage.check(_running_apps(stage) == pods, "the app has kept running")
+
+    stage.narrate("Later, a bad upgrade of the app damages its files.")
+    stage.lab.shell("k3s-vm-pve3", f"echo damaged > {path}")
+    stage.narrate("With only a claim, it replaces the whole volume after a question. --yes skips the question.")
+    stage.homelab("restore-volume", f"default/{NAME}", "--yes")
+    stage.check(stage.lab.shell("k3s-vm-pve3", f"cat {path}").strip() == CONTENT, "the old files are back")
     stage.check(_running_apps(stage) not in ([], pods), "the app runs in a new pod")
     stage.check(stage.vms() == vms, "no VM was restarted")
 

@@ -74,6 +74,43 @@ def test_files_come_back_from_a_nightly_backup_on_another_host(lab, quick_start)
     assert read_files(lab) == {"pvc-photos-data": "precious"}
 
 
+def test_one_file_comes_back_from_the_newest_backup_that_has_it_while_the_app_runs(lab, homelab, shared_clock):
+    lab.reset("healthy")
+    add_app(lab)
+    lab.shell(NAME, f"mkdir '{VOLUME}/My $album'; echo first > '{VOLUME}/My $album/Two.JPG'")
+    back_up(lab)
+    shared_clock.advance(2 * DAY_S)
+    lab.shell(NAME, f"rm -r '{VOLUME}/My $album'")
+    write(lab, "edited")
+    back_up(lab)
+    uid = pod_uid(lab)
+
+    missing = homelab("restore-volume", f"{CLAIM}/My $album/Two.JPG")
+    present = homelab("restore-volume", f"{CLAIM}/one.jpg", "--from", "1d")
+    copied = homelab("restore-volume", f"{CLAIM}/one.jpg", "--to", str(homelab.home / "old"))
+
+    assert (missing.exit_code, present.exit_code, copied.exit_code) == (0, 0, 0), missing.text + present.text
+    texts = lab.shell(NAME, f"cat '{VOLUME}/My $album/Two.JPG' {VOLUME}/one.restored-*.jpg {VOLUME}/one.jpg")
+    assert texts.split() == ["first", "precious", "edited"]
+    assert f"Restored it as {CLAIM}/one.restored-" in present.text
+    assert [(file.name, file.read_text()) for file in (homelab.home / "old").iterdir()] == [("one.jpg", "edited\n")]
+    assert (read_files(lab), list_scratch(lab), pod_uid(lab)) == ({"pvc-photos-data": "edited"}, [], uid)
+
+
+def test_backup_on_a_host_without_room_is_unpacked_on_another(lab, homelab):
+    lab.reset("healthy")
+    add_app(lab)
+    back_up(lab)
+    write(lab, "damaged")
+    lab.fault("storage-full", node="pve3", storage="local")
+
+    run = homelab("restore-volume", CLAIM, "--yes")
+
+    assert (run.exit_code, read_files(lab), list_scratch(lab)) == (0, RESTORED, []), run.text
+    (unit,) = (request for request in lab.requests if request.what.startswith("systemd-run --unit=homelab-unpack"))
+    assert unit.node != "pve3"
+
+
 def test_newest_backup_with_files_is_taken_from_a_backup_server(lab, homelab):
     lab.reset("healthy")
     server = f"--server pbs.example --datastore home --username me@pbs --password secret --fingerprint {FINGERPRINT}"

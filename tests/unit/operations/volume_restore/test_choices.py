@@ -10,7 +10,7 @@ from homelab.errors import Failed, Problem
 from homelab.k3s_manager.backup import archive, retention
 from homelab.k3s_manager.backup.manifest import POD_HOST_PATH, VolumeRecord
 from homelab.model import GIB, MIB, K3sFacts, VolumeRow
-from homelab.operations.volume_restore import archives, image, scratch, volumes
+from homelab.operations.volume_restore import archives, image, one_path, scratch, volumes
 from homelab.operations.volume_restore.scratch import Site
 from homelab.operations.volume_restore.volumes import Volume
 from homelab.volume_backups.reader import ArchiveReader
@@ -21,6 +21,7 @@ STORAGE = "/var/lib/rancher/k3s/storage"
 PHOTOS = Volume("apps/photos", FIRST, f"{STORAGE}/pvc-2_apps_photos", exists=True, created_at=100)
 OS_DISK = "local-lvm:vm-107-disk-0,size=50G"
 MEDIA_DISK = "local-lvm:vm-107-disk-2,size=500G"
+MARK = ".restored-1970-01-01T000000Z"
 MOUNTS = (AgentFileSystem("/", 1, 2, 0), AgentFileSystem("/mnt/media", 1, 2, 1))
 
 
@@ -85,6 +86,7 @@ def test_cluster_backups_add_deleted_claims_and_earlier_nodes(tmp_path, monkeypa
         "apps/gone": (False, SECOND),
     }
     assert found["apps/db"].nodes >= {SECOND, "k3s-vm-pve3"}
+    assert found["apps/db"].own_paths == ({f"{STORAGE}/db"} if is_known else set())  # two claims have had /old
 
 
 def test_backups_of_an_earlier_vm_count_and_those_of_other_guests_do_not(tmp_path):
@@ -168,6 +170,27 @@ def test_directory_is_the_present_one_or_the_only_one_of_its_claim(names, claim,
     selected = image.select_directory([f"{STORAGE}/{name}" for name in names], PHOTOS.path, claim)
 
     assert selected == (f"{STORAGE}/{expected}" if expected else "")
+
+
+@pytest.mark.parametrize(
+    ("own", "expected"), [(["/a/pvc-1"], "/a/pvc-1"), (["/a/pvc-1", "/a/pvc-3"], ""), (["/a/gone"], "")]
+)
+def test_directory_with_a_pattern_is_found_if_the_claim_has_had_it(own, expected):
+    assert image.select_directory(["/a/pvc-1", "/a/pvc-3"], "/a/pvc-2", "apps/photos", own) == expected
+
+
+@pytest.mark.parametrize(
+    ("name", "is_folder", "expected"),
+    [
+        ("one.jpg", False, f"one{MARK}.jpg"),
+        (".env", False, f".env{MARK}"),
+        ("2026.05", True, f"2026.05{MARK}"),
+        (f"{'é' * 125}.jpg", False, f"{'é' * 111}{MARK}.jpg"),
+    ],
+    ids=["file", "hidden", "folder", "long"],
+)
+def test_neighbour_keeps_a_files_ending_and_fits_into_a_name(name, is_folder, expected):
+    assert one_path.name_neighbour(name, 0, is_folder=is_folder) == expected
 
 
 def test_only_logical_volumes_in_one_piece_on_one_disk_are_read():

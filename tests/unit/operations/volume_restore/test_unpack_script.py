@@ -1,6 +1,8 @@
 """Runs unpack_drive.sh in a real bash, with the real decompressors."""
 
 import gzip
+import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -21,6 +23,14 @@ PACKERS = {
     "vma.zst": lambda data: subprocess.run(["zstd", "-c"], input=data, capture_output=True, check=True).stdout,
 }
 SNAPSHOT = "pbs:backup/vm/100/2027-01-05T01:00:00Z"
+
+ANSWERING_PVESM = """#!/bin/sh
+cd "$STORAGE"
+test -s answers && head -n 1 answers && exec sed -i 1d answers
+test -p answered && : >answered && rm answered
+echo 'local nfs active 900 100 800 11.11%'
+"""
+"""Gives each line of a file once. If it is asked again after the last, it lets the archive flow, and has room."""
 
 
 @pytest.fixture
@@ -66,6 +76,37 @@ def test_unit_stops_if_the_room_is_short_or_unknown(host, tmp_path, reserve_kib,
     result = host.unpack(tmp_path / "image", len(DRIVE), "local:backup/a.vma", reserve_kib=reserve_kib)
 
     assert (result.exit_code, (tmp_path / "image").stat().st_blocks) == (28, 0)
+
+
+@pytest.mark.parametrize(("states", "exit_code"), [("----+----+", 0), ("+-----", 28)])
+def test_only_five_slow_answers_of_the_storage_in_a_row_stop_the_unit(host, tmp_path, states, exit_code):
+    rows = {"+": "local nfs active 900 100 800 11.11%", "-": "local nfs inactive 0 0 0 0.00%"}
+    (tmp_path / "answers").write_text("".join(f"{rows[state]}\n" for state in states))
+    (tmp_path / "bin/pvesm").write_text(ANSWERING_PVESM)
+    (tmp_path / "bin/sleep").write_text("#!/bin/sh\n")
+    (tmp_path / "bin/sleep").chmod(0o755)
+    (tmp_path / "a.vma").write_bytes(DRIVE)
+    os.mkfifo(tmp_path / "answered")
+
+    stream = 'cat "$STORAGE/answered" "$STORAGE/a.vma"'
+    result = host.unpack(tmp_path / "image", len(DRIVE), "local:backup/a.vma", stream)
+
+    assert (result.exit_code, (tmp_path / "answers").read_text()) == (exit_code, "")
+
+
+@pytest.mark.parametrize("exit_code", [0, 255])
+def test_archive_of_another_host_arrives_through_its_stream_and_fails_with_it(host, tmp_path, exit_code):
+    archive = tmp_path / "it's ${HOME}.vma"
+    archive.write_bytes(DRIVE)
+
+    stream = f"cat {shlex.quote(str(archive))} </dev/null; echo closed >&2; exit {exit_code}"
+    result = host.unpack(tmp_path / "image", len(DRIVE), "local:backup/elsewhere.vma", stream)
+
+    assert (result.exit_code, result.stderr, (tmp_path / "image").read_bytes() == DRIVE) == (
+        exit_code,
+        "closed\n",
+        True,
+    )
 
 
 @pytest.mark.parametrize(
