@@ -23,6 +23,7 @@ from bench import (
     resize,
     runbook,
     speed,
+    store,
     together,
     unattended,
     volume,
@@ -46,6 +47,7 @@ BY_OPTION = {
     "--layouts": layouts,
     "--runbook": runbook,
     "--volume": volume,
+    "--store": store,
 }
 """The benchmarks that the first argument selects. `speed` takes no argument, and all others belong to `recovery`."""
 
