@@ -75,9 +75,9 @@ def told(cluster, wanted=WANTED):
     return problem.why, problem.cure
 
 
-@pytest.mark.parametrize("release", ["8.4", "9.2"])
+@pytest.mark.parametrize("release", ["8.4", "9.2", "9.3"])
 def test_every_single_privilege_that_is_missing_is_named_and_nothing_else(release):
-    for need in privileges.list_required_privileges(WANTED, privileges.parse_major_version(release)):
+    for need in privileges.list_required_privileges(WANTED, *privileges.parse_release(release)):
         judgement = judged(Cluster({need.path: set(need.privileges)}, release))
         problem = judgement.problem or judgement.warning
         assert problem.why.split(". Without")[0] == f"{need.privilege} on {need.grant_path}"
@@ -98,8 +98,10 @@ def test_the_guest_agents_privileges_are_those_of_the_release(major, agent):
 
 @pytest.mark.parametrize(("release", "major"), [("8.2", 8), ("8.4", 8), ("9.2", 9), ("10.0", 10), ("", 9)])
 def test_names_follow_the_major_release_and_newer_releases_use_the_latest_names(release, major):
-    assert privileges.parse_major_version(release) == major
-    assert privileges.list_required_privileges(WANTED, max(major, 9)) == privileges.list_required_privileges(WANTED, 9)
+    assert privileges.parse_release(release)[0] == major
+    assert privileges.list_required_privileges(WANTED, max(major, 9), 3) == privileges.list_required_privileges(
+        WANTED, 9, 3
+    )
 
 
 def test_guest_agent_privileges_are_not_needed_without_a_join():
