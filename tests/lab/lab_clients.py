@@ -22,11 +22,9 @@ def api(lab: Lab, node: str = "", **options: Any) -> ProxmoxAPI:
         address(lab, node),
         port=int(lab.env["PROXMOX_PORT"]),
         user=user,
-        token_name=name,
-        token_value=value,
         verify_ssl=lab.env["PROXMOX_CA_BUNDLE"],
         timeout=PATIENCE_S,
-        **options,
+        **{"token_name": name, "token_value": value} | options,
     )
 
 

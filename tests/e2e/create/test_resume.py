@@ -150,7 +150,7 @@ def cut_off_creation(lab: Lab, homelab: Homelab, via: str, **settings: str | Non
     )
     run = homelab("--via", via, **ONLY_PVE3, **NO_JOIN, **settings)
     lab.clear_faults()
-    assert lab.snapshot()["vms"][100]["config"] == {"lock": "create"}
+    assert lab.snapshot()["vms"][100]["config"].keys() - {"meta"} == {"lock"}
     assert left_over(lab) != {}
     return run
 
@@ -160,6 +160,7 @@ def cut_off_creation(lab: Lab, homelab: Homelab, via: str, **settings: str | Non
 def test_creation_that_a_power_cut_stopped_is_planned_as_new_then_cleared_and_created_again(
     lab: Lab, homelab: Homelab, via: str
 ) -> None:
+    lab.fault("hosts-upgraded", to="9.3" if via == "api" else "9.2")  # only 9.3 writes a `meta` line beside the lock
     first = cut_off_creation(lab, homelab, via)
     assert first.exit_code == 1, first.text
     there = lab.snapshot()

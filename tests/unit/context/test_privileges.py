@@ -47,7 +47,7 @@ class Cluster:
 
     def granted(self, path, *, node=""):
         assert node
-        needed = (*privileges.REQUIRED_PRIVILEGES, *privileges.CPU_MODEL_PRIVILEGES)
+        needed = (*privileges.REQUIRED_PRIVILEGES, *privileges.CPU_MODEL_PRIVILEGES, privileges.CLOUD_INIT)
         held = {name for need in needed for name in need.privileges}
         return {**dict.fromkeys(held - self.lacks.get(path, set()), 1), **self.more.get(path, {})}
 

@@ -7,7 +7,7 @@ from typing import Any
 from pvelab.proxmox.formats import split_list
 from pvelab.proxmox.responses import ApiError, bad_parameter, refused
 from pvelab.proxmox.routes.call import Call, route
-from pvelab.proxmox.rules import configs, permissions, status
+from pvelab.proxmox.rules import configs, identities, permissions, status
 from pvelab.proxmox.state import Pool
 
 ONE = "/pools/{poolid}"
@@ -15,8 +15,10 @@ ONE = "/pools/{poolid}"
 
 @route("GET", "/pools")
 def list_pools(call: Call) -> list[dict[str, Any]]:
-    """Those with Pool.Audit, by the sources of 8.2 and 9.2; one that is asked for by its name is shown to everybody."""
+    """Those with Pool.Audit. Before 9.3, one that is asked for by its name is shown to everybody."""
     if "poolid" in call.params:
+        if identities.is_since_9_3(call.world):
+            permissions.require(call.world, call.caller, f"/pool/{call.params['poolid']}", "Pool.Audit")
         return [{"poolid": call.params["poolid"], **read(call)}]
     visible = [p for _, p in sorted(call.world.pools.items()) if call.may(f"/pool/{p.poolid}", "Pool.Audit")]
     return [{"poolid": pool.poolid, **_comment(pool)} for pool in visible]

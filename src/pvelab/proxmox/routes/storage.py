@@ -8,7 +8,7 @@ from typing import Any
 from pvelab.proxmox.formats import split_list
 from pvelab.proxmox.responses import ApiError, bad_parameter, refused
 from pvelab.proxmox.routes.call import Call, route
-from pvelab.proxmox.rules import configs, permissions, storages
+from pvelab.proxmox.rules import configs, identities, permissions, storages
 from pvelab.proxmox.state import Storage
 
 CONTROL = ("delete", "digest", "storage", "type")
@@ -105,7 +105,7 @@ def _configured(call: Call, storage: Storage) -> dict[str, Any]:
     flags = {name: int(value) for name, value in storage.options.items() if name in storages.FLAGS}
     digest = hashlib.sha1(call.world.pve.read(storages.CONFIG)).hexdigest()
     row = {**storage.options, **flags, "digest": digest, "storage": storage.name, "type": storage.type}
-    if "content-dirs" in row and call.world.profile.release.startswith("8."):  # before libpve-storage-perl 9.1.17
+    if "content-dirs" in row and not identities.is_since_9_3(call.world):  # before libpve-storage-perl 9.1.17
         return row | {"content-dirs": dict(part.split("=", 1) for part in split_list(storage.options["content-dirs"]))}
     return row
 

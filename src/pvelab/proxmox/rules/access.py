@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 
 from pvelab.proxmox.formats import PROPERTY_FORMATS, split_list, split_property_string
 from pvelab.proxmox.responses import ApiError, Caller, bad_parameter, forbidden, refused
-from pvelab.proxmox.rules import configs, devices, drives, permissions, storages, volume_names
+from pvelab.proxmox.rules import configs, devices, drives, identities, permissions, storages, volume_names
 from pvelab.proxmox.rules.drives import NEW_DISK, Drive
 from pvelab.proxmox.schema_additions import TAG_ACCESS
 from pvelab.proxmox.state import World
@@ -33,7 +33,8 @@ NUMBERED = {
 MADE_BY_HAND = "custom-"
 _CPU = PROPERTY_FORMATS["pve-vm-cpu-conf"]
 CLOUDINIT_INSTEAD = "VM.Config.Network"
-"""A privilege that also allows changing the cloud-init options."""
+"""A privilege that also allows changing the cloud-init options. Since Proxmox VE 9.3, it allows only DNS_OPTIONS."""
+DNS_OPTIONS = frozenset({"nameserver", "searchdomain"})
 JUDGED_BY_VALUE = re.compile(r"tags|(?:unused|serial|usb|hostpci|virtiofs)\d+")
 
 
@@ -80,7 +81,12 @@ class ConfigAccess:
             privilege = PRIVILEGES.get(option) or NUMBERED.get(option.rstrip("0123456789"))
             if privilege is None:
                 raise refused(f"only root can set '{option}' config")
-            self._need(*((privilege, CLOUDINIT_INSTEAD) if privilege == "VM.Config.Cloudinit" else (privilege,)))
+            if privilege == "VM.Config.Cloudinit" and (
+                option in DNS_OPTIONS or not identities.is_since_9_3(self.world)
+            ):
+                self._need(privilege, CLOUDINIT_INSTEAD)
+            else:
+                self._need(privilege)
             if option == "startup":
                 permissions.require(self.world, self.caller, "/", "Sys.Modify")
 
@@ -128,6 +134,12 @@ class ConfigAccess:
                     text = f"unable to use volume {options[option]} - content type needs to be 'images'"
                     raise refused(text)
                 self.check_volume(options[option])
+            elif option == "cicustom" and identities.is_since_9_3(self.world):
+                for storage in re.findall(r"=([^:,]+):", options[option]):
+                    where = f"/storage/{storage}"
+                    permissions.require_any(
+                        self.world, self.caller, where, "Datastore.AllocateSpace", "Datastore.Allocate"
+                    )
         return found
 
     def check_bridges(self, options: Mapping[str, str]) -> None:

@@ -14,7 +14,7 @@ from urllib.parse import quote, unquote
 
 from pvelab.proxmox import schema
 from pvelab.proxmox.responses import ApiError, refused
-from pvelab.proxmox.rules import drives
+from pvelab.proxmox.rules import drives, identities
 from pvelab.proxmox.state import Node, Vm, World
 
 MAX_CPU_UNITS = 10_000
@@ -56,6 +56,7 @@ def save(world: World, vm: Vm) -> None:
     It cannot be written without a majority.
     """
     require_writable(world, vm)
+    identities.register(world, vm)
     used = {drive["file"] for config in (vm.config, vm.pending) for _, drive in drives.of_config(world, config)}
     for option in [name for name, volid in unused(vm).items() if volid in used]:
         del vm.config[option]

@@ -19,8 +19,8 @@ METADATA_BYTES = 65_536
 EXTENT_BYTES = {"lvmthin": lvm.EXTENT_BYTES, "zfspool": 1 << 20}
 """Block storages give out whole extents."""
 REFUSED_AT = {
-    "lvmthin": ("LvmThinPlugin", {"9": 102, "8.4": 89, "8.2": 87}),
-    "zfspool": ("ZFSPoolPlugin", {"9": 292, "8.4": 240, "8.2": 238}),
+    "lvmthin": ("LvmThinPlugin", {"9.3": 116, "9.2": 102, "8.4": 89, "8.2": 87}),
+    "zfspool": ("ZFSPoolPlugin", {"9.3": 337, "9.2": 292, "8.4": 240, "8.2": 238}),
 }
 """The line of Proxmox's source that refuses a format, by release."""
 FORMATS = dict.fromkeys(("dir", "nfs"), ("raw", "qcow2", "vmdk"))
