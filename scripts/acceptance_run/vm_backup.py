@@ -83,7 +83,7 @@ def _start(context: Context) -> VmFacts:
     command = nightly_unit.format_start_command(
         vm,
         archives.reach(choice.place, vm.node),
-        limit_bytes=choice.limit_bytes,
+        limit=choice.limit_bytes,
         fleecing_storage=fleecing_storage,
         now=context.clock.now(),
     )

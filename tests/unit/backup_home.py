@@ -6,7 +6,8 @@ from unittest.mock import MagicMock, Mock
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.parsers import AgentFileSystem, parse_backup_jobs
-from homelab.errors import Refused
+from homelab.errors import Refused, Unreachable
+from homelab.guest.access.login import GuestAccess
 from homelab.health_checker.findings.survey import Survey
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.workloads.pod_health import VOLUMES
@@ -125,7 +126,8 @@ class BackupHome:
         self.settings = config(request=Request(is_unattended=True))
         self.commands = []
         self.pve = self._build_proxmox(hosts)
-        self.k3s = Mock(spec=K3sManager)
+        self.k3s = Mock(spec=K3sManager, guests=Mock(spec=GuestAccess))
+        self.k3s.guests.connect_once.side_effect = Unreachable(FIRST, "no route")
         self.k3s.list_objects.side_effect = lambda path: (
             self.volumes if path == VOLUMES else self.workloads.get(path, [])
         )

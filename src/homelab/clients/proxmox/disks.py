@@ -87,6 +87,15 @@ def read_storage_disks(pve: ProxmoxQueries, node: str) -> StorageDisks:
     return StorageDisks({name: paths for name, paths in found.items() if paths and "" not in paths}, root_disks)
 
 
+def read_metadata_percent(pve: ProxmoxQueries, node: str, thin_pool: str) -> float:
+    """Return how full the metadata of an LVM-thin pool is, given as GROUP/NAME. Raises Failed."""
+    for row in expect_list(pve.disks(node, "lvmthin"), "thin pools"):
+        is_measured = get_int(row, "metadata_used") > 0  # an inactive pool reports 0
+        if is_measured and f"{get_text(row, 'vg')}/{get_text(row, 'lv')}" == thin_pool:
+            return 100 * get_int(row, "metadata_used") / get_int(row, "metadata_size")
+    raise Failed(f"{node} does not report the metadata of the thin pool {thin_pool}")
+
+
 def _is_on_root(storage: StorageState, root: StorageState) -> bool:
     return storage.kind in ("dir", "btrfs") and storage.total_bytes == root.total_bytes
 

@@ -3,6 +3,7 @@
 import re
 
 from pvelab.network.machines import Process
+from pvelab.proxmox.commands import stores
 from pvelab.proxmox.rules import configs
 from pvelab.proxmox.state import Node, World
 from pvelab.shell.coreutils import COMMANDS
@@ -31,10 +32,17 @@ async def mv(world: World, node: Node, process: Process) -> int:
 
 
 async def zfs(world: World, node: Node, process: Process) -> int:
-    """List the snapshots that replication has left on this target. Source: ReplicationState.pm."""
-    if process.argv[1:] != ["list", "-H", "-t", "snapshot", "-o", "name"]:
-        process.print_error("pvelab implements only `zfs list -H -t snapshot -o name`")
+    """List the snapshots that replication has left on this target. Source: ReplicationState.pm.
+
+    Given a store's volume, list its snapshots instead.
+    """
+    if process.argv[1:7] != ["list", "-H", "-t", "snapshot", "-o", "name"]:
+        process.print_error("pvelab implements only `zfs list -H -t snapshot -o name [VOLUME]`")
         return 2
+    if len(process.argv) > 7:
+        for snapshot in stores.list_snapshots(node, process.argv[7]):
+            process.print(f"{process.argv[7]}@{snapshot}")
+        return 0
     for name, state in world.replication_states.items():
         if world.replications[name]["target"] == node.hostname:
             for volume in state.originals.values():

@@ -7,7 +7,8 @@ from typing import Any
 
 from pvelab.proxmox.responses import refused
 from pvelab.proxmox.routes.call import Call, route
-from pvelab.proxmox.state import Disk
+from pvelab.proxmox.rules import lvm, storages
+from pvelab.proxmox.state import MIB, Disk
 
 RPM = {"hdd": "7200", "unknown": -1}
 """Only a hard disk has a speed, which Proxmox passes on as the text that udev reports. Other disks have 0."""
@@ -69,6 +70,21 @@ def list_volume_groups(call: Call) -> dict[str, Any]:
         if disk.used == "LVM"
     ]
     return {"leaf": 0, "children": groups}
+
+
+@route("GET", "/nodes/{node}/disks/lvmthin")
+def list_thin_pools(call: Call) -> list[dict[str, Any]]:
+    """The installer gives the metadata a hundredth of the pool, of which a full pool uses about a tenth."""
+    rows = []
+    for storage in storages.all_storages(call.world).values():
+        is_here = storages.is_on(storage, call.node) and storages.is_active(call.world, storage, call.node)
+        if storage.type == "lvmthin" and is_here:
+            room = storages.room(call.world, storage, call.node)
+            group, _, name = lvm.pool(storage).partition("/")
+            sizes = {"lv_size": room.total_bytes, "used": room.used_bytes}
+            metadata = {"metadata_size": room.total_bytes // 100, "metadata_used": MIB + room.used_bytes // 1000}
+            rows.append({"lv": name, "vg": group, "lv_state": "a", "lv_type": "t", **sizes, **metadata})
+    return rows
 
 
 @route("GET", "/nodes/{node}/disks/zfs/{name}")

@@ -15,7 +15,7 @@ from homelab.clients.proxmox.nightly_unit import parse_archive_name
 from homelab.clients.proxmox.parsers import parse_backup_jobs, parse_volumes
 from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.errors import Interrupted, Refused
-from homelab.model import VolumeRow
+from homelab.model import DAY_S, VolumeRow
 from homelab.model.history import DataDisk
 from unit.builders import STORAGE, vm
 
@@ -191,10 +191,10 @@ def three_hosts(contents):
     return pve
 
 
-def test_search_of_all_hosts_lists_each_storage_once_and_dates_a_nightly_archive_by_its_name():
+def test_search_of_all_hosts_lists_each_storage_once_and_the_newest_backup_first():
     by_hand = VolumeRow("nas:backup/vzdump-qemu-107.vma", "backup", 1, 107, changed_at=NIGHTLY_AT + 1)
-    copied_today = VolumeRow(NIGHTLY, "backup", 1, 107, changed_at=NIGHTLY_AT + 9000)
-    pve = three_hosts({"nas": [by_hand], ("pve3", "local"): [copied_today]})
+    nightly = VolumeRow(NIGHTLY, "backup", 1, 107, changed_at=NIGHTLY_AT)
+    pve = three_hosts({"nas": [by_hand], ("pve3", "local"): [nightly]})
 
     listing = list_all_backups(pve, ["pve1", "pve2", "pve3"])
 
@@ -206,6 +206,37 @@ def test_search_of_all_hosts_lists_each_storage_once_and_dates_a_nightly_archive
     assert [row.host for row in list_nightly(listing, vm().config.uuid)] == ["pve3"]
     assert list_nightly(listing, "0123abcd-0000") == []
     assert find_last_backup(pve, vm(node="pve2"), listing=listing).host == "pve2"
+
+
+@pytest.mark.parametrize(
+    ("volume", "file_days", "today", "days", "is_misdated"),
+    [
+        pytest.param(NIGHTLY, 9, 9, 0, False, id="a copy keeps the time in its name"),
+        pytest.param(NIGHTLY, -3000, 9, 0, False, id="the NAS has a wrong clock"),
+        pytest.param(NIGHTLY, 0, -6, 0, False, id="this machine is a few days behind"),
+        pytest.param(NIGHTLY, -30, -20, -30, False, id="the schedule's clock was ahead"),
+        pytest.param(NIGHTLY, 0, -20, 0, True, id="the storage's clock was ahead too"),
+        pytest.param("nas:backup/vzdump-qemu-107.vma", 0, -20, 0, True, id="the owner's backup is from the future"),
+    ],
+)
+def test_backup_gets_the_best_time_that_is_known_of_it(volume, file_days, today, days, is_misdated):
+    row = {"volid": volume, "content": "backup", "size": 1, "vmid": 107, "ctime": NIGHTLY_AT + file_days * DAY_S}
+    link = Mock(node="pve1", **{"call.return_value": [row]})
+    pve = ProxmoxQueries({"pve1": link}, Mock(now=lambda: NIGHTLY_AT + today * DAY_S))
+
+    (listed,) = pve.storage_content("pve1", volume.partition(":")[0], content="backup")
+
+    assert (listed.changed_at, listed.is_misdated) == (NIGHTLY_AT + days * DAY_S, is_misdated)
+
+
+@pytest.mark.parametrize(("others", "order"), [([5, 7], ["7", "5", "future"]), ([], ["future"])])
+def test_backup_from_the_future_counts_as_the_oldest_of_its_vm_but_is_never_hidden(others, order):
+    future = VolumeRow("future", "backup", 1, 107, changed_at=10**10, is_misdated=True)
+    rows = [VolumeRow(str(at), "backup", 1, 107, changed_at=at) for at in others]
+
+    listing = list_all_backups(three_hosts({("pve1", "local"): rows, ("pve2", "local"): [future]}), ["pve1", "pve2"])
+
+    assert [row.volume for row in listing.of_vms] == order
 
 
 def test_archive_on_another_host_is_read_there_and_an_unreadable_storage_is_named_with_its_host():

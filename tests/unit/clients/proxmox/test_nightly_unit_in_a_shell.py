@@ -77,7 +77,7 @@ class Host:
     @contextmanager
     def start(self, limit_bytes: int = LIMIT_BYTES, **failures: str) -> Iterator[subprocess.Popen[bytes]]:
         """Start the unit's command as systemd does: in a new session, with `$` for `$$`, and with SIGPIPE ignored."""
-        command = format_start_command(VM, self.destination, limit_bytes=limit_bytes, fleecing_storage="thin", now=NOW)
+        command = format_start_command(VM, self.destination, limit=limit_bytes, fleecing_storage="thin", now=NOW)
         words = command[command.index("bash") :]
         assert not any("$" in word.replace("$$", "") for word in words), "systemd would expand it"
         with subprocess.Popen(
