@@ -158,6 +158,7 @@ class BackupHome:
         pve.agent_file_read.side_effect = lambda *_: answer(self.fstab)
         pve.vm_config.side_effect = lambda *_, **__: self.vm.config
         pve.run_backup_command.side_effect = lambda host, words: self.commands.append((host, " ".join(words)))
+        pve.bridges.return_value = ()
         pve.allocated_bytes.return_value = 0
         pve.host.return_value = HOST
         pve.has_nightly_backup.return_value = False

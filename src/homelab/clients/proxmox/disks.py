@@ -70,7 +70,8 @@ def read_storage_disks(pve: ProxmoxQueries, node: str) -> StorageDisks:
     disks = expect_list(pve.disks(node, "list", {"include-partitions": 1, "skipsmart": 1}), "disks")
     by_path = {get_text(row, "devpath"): row for row in disks}
     settings = {get_text(row, "storage"): row for row in pve.storage_settings(node)}
-    storages = [storage for storage in pve.storages(node) if storage.is_active and not storage.is_shared]
+    # The flag `shared` does not say where a directory is.
+    storages = [one for one in pve.storages(node) if one.is_active and (one.kind == "dir" or not one.is_shared)]
 
     def find_disks(storage: StorageState) -> frozenset[str]:
         """Return the paths of the storage's disks, with "" for a disk that cannot be identified."""

@@ -3,6 +3,7 @@
 import pytest
 
 from homelab.cli.commands.status.app_data import list_lines
+from homelab.clients.proxmox import backup_store
 from homelab.clients.proxmox.parsers import AgentFileSystem
 from homelab.health_checker.findings import vm_backup_status
 from homelab.health_checker.findings.vm_backups import find_unprotected_vms
@@ -99,7 +100,7 @@ def test_data_that_no_archive_has_is_named_beside_the_rest_and_alone(tmp_path, w
     home.volumes.append(wiki)
     home.save(100, "nas")
     assert lines_of(home) == [line, DB_SAVED, HOST_SURVIVED]
-    assert vm_backup_status.describe(read(home), home.clock.now())[0].endswith("known to have the volume apps/wiki.")
+    assert "known to have the volume apps/wiki." in vm_backup_status.describe(read(home), home.clock.now())[0]
 
     home.volumes = [wiki]
     assert lines_of(home) == [line]
@@ -167,6 +168,22 @@ def test_advice_is_about_the_next_backup_and_names_a_skipped_storage(tmp_path, a
         True,
         "Connect" in words or words.startswith("let"),
     )
+
+
+def test_status_says_how_far_back_the_backups_reach_and_what_room_is_left(tmp_path):
+    home = BackupHome(tmp_path, NAS)
+    for day in (68, 99, 100):
+        home.save(day, "nas")
+
+    assert lines_of(home)[0] == "backed up 2h ago to nas; the oldest is 32d old"
+    assert "may take another 1700 GiB of nas." in vm_backup_status.describe(read(home), home.clock.now())[0]
+
+
+def test_store_is_not_offered_for_a_job(tmp_path):
+    store = HDD._replace(name=backup_store.format_name(LOCAL_LVM._replace(host="pve1")))
+    home = BackupHome(tmp_path, store, has_volume_backups=False)
+
+    assert [one.name for one in read(home)[0].uncovered.storages] == ["local"]
 
 
 def test_vms_that_wait_for_different_hosts_share_a_line(tmp_path):
