@@ -2,21 +2,22 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, partial
 from typing import NamedTuple
 
 from homelab import config
 from homelab.cli.commands.init import vm_layout
 from homelab.cli.commands.init.discovery import ClusterDiscovery
 from homelab.cli.commands.init.env_text import EnvBlock
-from homelab.cli.commands.init.failover import Failover, propose_failover
+from homelab.cli.commands.init.failover import Failover, propose_failover, propose_for_third_server
 from homelab.cli.commands.init.hosts import DiscoveredNode, VmNetwork, vm_names
 from homelab.cli.commands.init.networks import OWN, HomeNetworks
 from homelab.cli.commands.init.node_keys import ExistingNodes, free_numbers, left_out_block, node_block, with_own_values
 from homelab.cli.commands.init.storages import MIN_DISK_BYTES
 from homelab.cli.commands.init.vm_addresses import AddressChooser
 from homelab.cli.commands.init.vm_sizes import ProposedVm, describe_vms
-from homelab.model import StorageState, VmRow
+from homelab.errors import or_none
+from homelab.model import TAG_SERVER, StorageState, VmFacts, VmRow
 from homelab.model.settings import Config, NodeConfig
 from homelab.planning.specification.vm_spec import MIN_MEMORY_MIB
 from homelab.vm_manager.preflight.addresses import read_guest_networks
@@ -87,6 +88,16 @@ class Proposer:
     def _addresses(self) -> AddressChooser:
         return AddressChooser(self.discovery, self.hosts, self.others, self.networks)
 
+    @cached_property
+    def _servers(self) -> list[VmFacts]:
+        """The servers of `.env`, or none if the file already says whether there is a virtual IP."""
+        if "K3S_VIP" in self.others.values:
+            return []
+        pve = self.discovery.first_host.pve
+        names = {block.vm_name for block in self.others.nodes}
+        rows = [row for row in pve.cluster_vms() if TAG_SERVER in row.tags and row.name.lower() in names]
+        return or_none(lambda: [pve.vm(row.node, row.vmid) for row in rows]) or []
+
     def name_network(self, name: str) -> str:
         """Return the name of a network for a message. The hosts' own may have several."""
         return name or ", ".join(dict.fromkeys(self.networks.look_up(OWN, host).name for host in self.hosts))
@@ -137,7 +148,8 @@ class Proposer:
             blocks = self._with_unique_names(blocks, existing)
 
         vms = describe_vms(self._read_back(blocks), nodes, is_new_cluster=not (choices.servers or self.others.nodes))
-        failover = propose_failover(
+        propose = partial(propose_for_third_server, self._servers) if self._servers else propose_failover
+        failover = propose(
             vms, self.discovery.general, choices.virtual_ip, self._addresses.taken, self._addresses.find_holders
         )
         return Proposal(choices, [*blocks, *self._mark_declined_hosts(choices, numbers)], vms, failover)

@@ -4,13 +4,16 @@ from unittest.mock import Mock
 
 import pytest
 
-from homelab.cli.commands.init.failover import propose_failover, recover_replicas
+from homelab.cli.commands.init.failover import propose_failover, propose_for_third_server, recover_replicas
 from homelab.config import build_from_values, load_without_file
 from homelab.errors import Unreachable
 from homelab.k3s_manager.cluster.server import K3sServer
 from homelab.model.replica_counts import ON_ALL_NODES
+from homelab.model.settings import Role
+from homelab.model.vm_record import VirtualIp
+from homelab.state import vm_notes
 from support.clock import SteppingClock
-from unit.builders import k3s_node, servers
+from unit.builders import k3s_node, servers, vm
 from unit.cli.commands.init.homes import Guest, Host, Init, interface
 from unit.system_objects import chart_config, written_values
 
@@ -79,6 +82,33 @@ def test_setting_is_left_out_if_the_environment_has_it_or_no_address_is_free(env
     proposed = propose_failover(vms, load_without_file(environment)[0], "192.168.4.40", (), lambda _: [holder])
 
     assert [setting.key for setting in proposed.block] == keys
+
+
+@pytest.mark.parametrize(
+    ("server_hosts", "new_count", "options", "is_proposed"),
+    [
+        pytest.param("ab", 1, {}, True, id="the third server"),
+        pytest.param("a", 2, {}, True, id="the second and the third"),
+        pytest.param("a", 1, {}, False, id="only a second VM"),
+        pytest.param("abc", 1, {}, False, id="a fourth VM"),
+        pytest.param("aab", 1, {}, False, id="three servers exist"),
+        pytest.param("ab", 1, {"role": Role.AGENT}, False, id="an agent"),
+        pytest.param("ab", 1, {"ip_config": "ip=dhcp"}, False, id="the servers use DHCP"),
+        pytest.param("ab", 1, {"virtual_ip": VirtualIp("192.168.4.9", 9, "")}, False, id="the servers have one"),
+    ],
+)
+def test_virtual_ip_is_proposed_with_the_third_server(server_hosts, new_count, options, is_proposed):
+    new = Init(*[Host()] * new_count).review.proposal.vms
+    new = [one._replace(config=one.config._replace(role=options.get("role", Role.AUTO))) for one in new]
+    existing = []
+    for number, host in enumerate(server_hosts, start=50):
+        found = vm({"ipconfig0": options.get("ip_config", f"ip=192.168.4.{number}/24")}, node=host)
+        record = vm_notes.read(found.config)._replace(virtual_ip=options.get("virtual_ip"))
+        existing.append(vm_notes.as_if_saved(found, record))
+
+    proposed = propose_for_third_server(existing, new, load_without_file({})[0], "192.168.4.40", (), lambda _: [""])
+
+    assert [(one.key, one.value) for one in proposed.block] == ([("K3S_VIP", "192.168.4.40")] if is_proposed else [])
 
 
 @pytest.mark.parametrize("answer", [Unreachable("SSH"), [{"metadata": {}, "spec": {"valuesContent": "replicas: 2"}}]])
