@@ -27,7 +27,7 @@ _OWN_NAMES: Sequence[tuple[re.Pattern[str], str]] = (
 """What differs from run to run."""
 _STARTS_TASK = re.compile(
     r"(POST /nodes/[^/]+/qemu|DELETE /nodes/[^/]+/qemu/\d+|PUT /nodes/.*/resize|POST /nodes/.*/(config|status/\w+)"
-    r"|POST /nodes/.*/(download-url|upload))"
+    r"|POST /nodes/.*/(download-url|migrate|upload))"
 )
 _KIND_WORDS = re.compile(r"(?<![\w/.-])[a-z]\w+(?![\w/.])")
 """Words that are neither options nor paths nor numbers."""

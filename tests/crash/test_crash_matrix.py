@@ -129,6 +129,20 @@ def test_killed_backup_and_restore_leave_no_leftovers(arena: Arena, name: str, w
     assert not (wrong := _unhealed(arena, [(reference, point)])), wrong
 
 
+@pytest.mark.parametrize("via", WIRES)
+def test_move_that_is_killed_around_the_copy_ends_with_the_vm_and_its_disks_on_the_new_host(
+    arena: Arena, via: str
+) -> None:
+    """`scripts/bench --crash-matrix` tries all writes."""
+    reference = without_crash(arena, STORIES["move"], via)
+    copies = [point for point in reference.points if "migrate" in point.write.what]
+    chosen = copies if via == "api" else [point for point in copies if point.moment is Moment.DURING]
+
+    assert len(copies) == len(Moment)
+    assert reference.end["/vms/k3s-vm-pve3/node"] == "pve1"
+    assert not (wrong := _unhealed(arena, [(reference, point) for point in chosen])), wrong
+
+
 def test_join_token_is_deleted_when_create_cluster_was_killed_while_an_agent_joined(arena: Arena) -> None:
     reference = without_crash(arena, STORIES["create-cluster-one-host"], "api")
     starts = [point for point in reference.points if "restart --no-block k3s-agent" in point.write.what]

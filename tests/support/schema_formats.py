@@ -33,6 +33,7 @@ _PATTERNS: Mapping[str, str] = {
     "pve-tag": r"[a-zA-Z0-9_][a-zA-Z0-9_+.-]*",
     "pve-task-status-type": r"ok|error|warning|unknown",
     "pve-vmid": r"[1-9]\d{2,8}",
+    "storage-pair": rf"1|{_STORAGE}(?::{_STORAGE})?",
     "pve-volume-id": _VOLUME,
     "pve-volume-id-or-absolute-path": rf"/.+|{_VOLUME}",
     "pve-volume-id-or-qm-path": rf"none|cdrom|/.+|{_VOLUME}",

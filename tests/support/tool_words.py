@@ -71,6 +71,7 @@ SPELLINGS: Mapping[str, Spelling] = {
     "qm importdisk": Spelling(positional=("vmid", "source", "storage"), own=_IMPORT),
     "qm list": Spelling("GET", "/nodes/{node}/qemu"),
     "qm listsnapshot": _of_vm("GET", "/snapshot"),
+    "qm migrate": _of_vm("POST", "/migrate", "target"),
     "qm pending": _of_vm("GET", "/pending"),
     "qm reboot": _of_vm("POST", "/status/reboot"),
     "qm reset": _of_vm("POST", "/status/reset"),

@@ -12,8 +12,9 @@ from homelab.errors import NodeFailed, join_hints, run_hint
 from homelab.model import StorageState, VmFacts
 from homelab.model.sizes import format_bytes
 from homelab.planning.advice.vm_definition import is_cloud_init_volume
-from homelab.planning.specification.storage_space import headroom_bytes, reserved_bytes
+from homelab.planning.specification.storage_space import reserved_bytes
 from homelab.recovery.replacement_blocks import list_usable_storages
+from homelab.recovery.room import count_kept_bytes
 from homelab.runtime.invocation import command
 from homelab.vm_manager.preflight.storage import is_thin
 
@@ -67,7 +68,7 @@ def place_disks(context: Context, vm: VmFacts, host: str) -> MovedDisks:
 
     def count_missing_bytes(storage: StorageState, arriving: Sequence[_Disk]) -> int:
         needed_bytes = sum(_estimate_bytes(context, vm, disk, host, storage) for disk in arriving)
-        return needed_bytes + headroom_bytes(storage, is_renewal=False) - storage.free_bytes
+        return needed_bytes + count_kept_bytes(context, host, storage) - storage.free_bytes
 
     groups = {disk.storage.name: [other for other in disks if other.storage == disk.storage] for disk in disks}
     if all(name in there and count_missing_bytes(there[name], group) <= 0 for name, group in groups.items()):

@@ -81,6 +81,8 @@ def describe_progress(log: Sequence[str], target: str) -> str:
         elif copied := COPIED.search(line):
             copied_bytes = parse_size(copied[1] or copied[2])
 
+    if not disk_count:
+        return f"preparing the copy to {target}"
     if done_count >= disk_count:
         return f"handing it over to {target}"
     amount = f", {format_bytes(copied_bytes)} so far" if copied_bytes else ""
