@@ -16,6 +16,7 @@ from bench import (
     disasters,
     killed_recovery,
     layouts,
+    library,
     month,
     passing,
     recovery,
@@ -47,6 +48,7 @@ BY_OPTION = {
     "--layouts": layouts,
     "--runbook": runbook,
     "--volume": volume,
+    "--library": library,
     "--store": store,
 }
 """The benchmarks that the first argument selects. `speed` takes no argument, and all others belong to `recovery`."""

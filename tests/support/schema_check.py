@@ -29,6 +29,7 @@ BEYOND_EXTRACT: Mapping[tuple[str, str], frozenset[str]] = {
     ("GET", "/cluster/mapping/usb"): frozenset({"check-node"}),
     ("GET", "/nodes/{node}/capabilities/qemu/cpu"): frozenset(),
     ("GET", "/nodes/{node}/disks/lvm"): frozenset(),
+    ("GET", "/nodes/{node}/disks/lvmthin"): frozenset(),
     ("GET", "/nodes/{node}/disks/zfs/{name}"): frozenset(),
     ("GET", "/nodes/{node}/hardware/pci"): frozenset({"pci-class-blacklist"}),
     ("GET", "/access/users"): frozenset({"enabled", "full"}),

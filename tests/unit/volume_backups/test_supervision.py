@@ -99,6 +99,7 @@ def test_pause_ends_after_a_week(home):
     home.follow()
     home.change_vm(lock="")
     home.active_tasks = []
+    home.pve.has_nightly_backup.return_value = False
 
     turns = []
     for days in (6, 7.1):

@@ -1,0 +1,110 @@
+"""A library that has outgrown `local` is backed up into a store in a thin pool, and the guests there come first."""
+
+import json
+
+import pytest
+
+from support import library
+from support.homes import fill_thin_pool
+from support.scenarios.nights import pass_nights
+
+NAME = "k3s-vm-pve2"
+STORE = "homelab-local-lvm-pve1"
+
+
+@pytest.fixture
+def home(lab, quick_start):
+    """The library on pve2 fits into no `local`, and pve1 has the only other pool."""
+    home = quick_start("bare", VM_DISK_SIZE="150G", VM_DISK_SIZE_1=None, VM_DISK_SIZE_2=None, VM_DISK_SIZE_3=None)
+    lab.fault("pod-on", node=NAME, kind="local-path", pod="photos")
+    library.hold(lab, "pve2", 70)
+    return home
+
+
+def read_news(home):
+    return "\n".join(f"{message.title}\n{message.text}" for message in home.taken())
+
+
+def list_findings(home):
+    return [finding["kind"] for finding in json.loads(home.laptop("status", "--json").out)["health"]]
+
+
+def test_large_library_gets_a_store_that_gives_way_to_the_guests_and_outlasts_the_schedule(lab, home):
+    free_gib = library.measure_free_gib(lab, "pve1", "local-lvm")
+
+    pass_nights(home, 3)
+
+    archives = library.list_all_archives(lab)
+    assert [path.startswith(f"pve1:/mnt/pve/{STORE}/dump/") for path in archives] == [True] * 3
+    assert 80 < free_gib - library.measure_free_gib(lab, "pve1", "local-lvm") < 90
+    assert read_news(home).count(f"added the storage {STORE}") == 1
+    assert lab.shell("pve1", f"pvesm list {STORE}").count("-homelab-") == 3
+
+    library.change_store(lab, "pve1", snapshots=["before-upgrade"])
+    fill_thin_pool(lab, 340, free_gib=33.9)
+    home.tick()
+    assert library.list_all_archives(lab) == archives
+    assert "lvremove -y pve/before-upgrade" in read_news(home)
+
+    library.change_store(lab, "pve1", snapshots=[])
+    home.tick(20, every=20)
+    assert library.list_all_archives(lab) == archives[1:]
+    assert f"deleted 1 nightly backup from {STORE}" in read_news(home)
+
+    run = home.must("schedule", "--off")
+    assert f"The storage {STORE}, which homelab has added for backups, stays and takes 8" in run.text
+    assert "lvremove -y pve/homelab-backups-data" in run.text
+
+
+def test_store_that_a_reinstalled_host_has_lost_returns_but_not_one_that_the_owner_has_removed(lab, home):
+    pass_nights(home)
+    library.erase_stores(lab, "pve1", "local-lvm")
+    assert home.laptop("status").exit_code == home.laptop().exit_code == 0
+
+    pass_nights(home)
+    assert [STORE in path for path in library.list_all_archives(lab)] == [True]
+
+    lab.shell("pve1", f"pvesm remove {STORE}")
+    pass_nights(home)
+    assert STORE not in lab.shell("pve1", "cat /etc/pve/storage.cfg")
+
+
+def test_backup_uses_the_next_place_if_a_store_cannot_be_made_and_status_says_why(lab, home):
+    library.remove_xfsprogs(lab, "pve1")
+
+    pass_nights(home, 2)
+
+    assert {path.rpartition("/dump/")[0] for path in library.list_all_archives(lab)} == {
+        "pve2:/mnt/pve/homelab-local-zfs-pve2"
+    }
+    assert "apt-get install xfsprogs" in home.laptop("status", "--details").text
+
+
+@pytest.mark.parametrize("gib", [55, 90], ids=["the changes fit", "they do not"])
+def test_history_is_kept_and_the_owner_is_told_if_most_of_a_vm_changes_in_one_night(lab, home, gib):
+    library.hold(lab, "pve2", gib)
+    pass_nights(home, 2)
+    before = library.list_all_archives(lab)
+    home.taken()
+
+    library.change_store(lab, "pve1", shares_blocks=False)
+    pass_nights(home)
+
+    assert library.list_all_archives(lab)[:2] == before
+    assert "ransomware" in read_news(home)
+    assert ("backup-held" in list_findings(home)) is (gib == 55)
+
+
+def test_last_archive_from_before_k3s_was_uninstalled_stays_until_its_owner_releases_it(lab, home):
+    pass_nights(home, 2)
+    last_good = library.list_all_archives(lab)[-1]
+
+    lab.shell(NAME, "k3s-uninstall.sh")
+    home.tick(40, every=20)
+    pass_nights(home, 4)
+
+    assert last_good in library.list_all_archives(lab)
+    details = home.laptop("status", "--details").text
+    lab.shell("pve1", next(line for line in details.splitlines() if line.endswith("--protected 0")))
+    pass_nights(home)
+    assert "backup-held" not in list_findings(home)

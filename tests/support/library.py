@@ -1,0 +1,60 @@
+"""A photo library that does not compress, and the stores that take its backups."""
+
+from pvelab.lab import GIB
+from pvelab.proxmox.rules import storages
+from support.scenarios import world
+
+SYSTEM_GIB = 8
+"""What Ubuntu, k3s and the apps' images take beside the library."""
+
+
+def hold(lab, host, gib):
+    """The VM of this host now holds such a library beside its system, and its backups take no time."""
+    vm = world.vm_on(lab, host)[1]
+    data_disk = vm["config"]["scsi20"].partition(",")[0]
+    lab.fault("pod-data", machine=vm["config"]["name"], gib=0)  # or the old file would take room beside the new one
+    lab.fault("pod-data", machine=vm["config"]["name"], gib=gib + SYSTEM_GIB)
+
+    def fill(state):
+        state.timings.import_bytes_per_s = 1000 * GIB
+        volumes = (volume for held in state.volumes.values() for volume in held.values())
+        next(volume for volume in volumes if volume.volid == data_disk).used_bytes = int((gib + SYSTEM_GIB) * GIB)
+
+    lab.look(fill)
+
+
+def measure_free_gib(lab, host, storage):
+    def measure(state):
+        return storages.room(state, storages.find(state, storage), state.nodes[host]).available_bytes / GIB
+
+    return lab.look(measure)
+
+
+def list_all_archives(lab):
+    """Return the paths of homelab's archives on all live hosts, as HOST:PATH, the oldest first."""
+
+    def find(state):
+        nodes = (node for node in state.nodes.values() if node.is_up)
+        return [f"{node.hostname}:{path}" for node in nodes for path in node.files.sizes() if "-homelab-" in path]
+
+    return sorted((path for path in lab.look(find) if path.endswith(".zst")), key=lambda path: path.split("/")[-1])
+
+
+def change_store(lab, host, **fields):
+    """Set these fields of the host's only store, such as `snapshots` or `shares_blocks`."""
+
+    def change(state):
+        (volume,) = state.nodes[host].own_files.stores.values()
+        for name, value in fields.items():
+            setattr(volume, name, value)
+
+    lab.look(change)
+
+
+def erase_stores(lab, host, pool):
+    """Erase the volume but not its storage entry, as the reinstallation of one host of a cluster does."""
+    lab.look(lambda state: state.nodes[host].own_files.drop_stores(pool))
+
+
+def remove_xfsprogs(lab, host):
+    lab.look(lambda state: setattr(state.nodes[host].own_files, "has_xfsprogs", False))
