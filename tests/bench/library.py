@@ -94,7 +94,8 @@ class GrowingHome:
         self.least_free_gib = min(self.least_free_gib, *free_gib)
         for message in home.taken():
             self.titles.append(message.title)
-            say(f"  at {gib:.0f} GiB: {message.title}")
+            further = re.findall(r"(?m)^Also: (.*)", message.text)
+            say(f"  at {gib:.0f} GiB: {'; also: '.join([message.title, *further])}")
         return self._list_ages()[:1] == [0]
 
     def _list_ages(self) -> list[int]:
