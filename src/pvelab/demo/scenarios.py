@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import sys
 import time
 import uuid
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from dotenv import dotenv_values
 
 from pvelab.demo.stage import Stage, show
 from pvelab.demo.volume import CONTENT, NAME, write_file
+from pvelab.proxmox.rules.status import STATISTICS_KEPT_S
+from pvelab.proxmox.state import World
 
 AGENT_NODE = "pve3"
 SERVER_NODES = ("pve1", "pve2")
@@ -239,18 +240,30 @@ def _host_maintenance(stage: Stage) -> None:
 
 @scenario("dead-host", seed="self-founded")
 def _dead_host(stage: Stage) -> None:
-    """Give up the VM of a host that has died, and create its replacement on another host."""
-    stage.narrate("Each host runs one of three k3s servers. Now pve3 fails permanently.")
+    """Lose a host, and bring its VM back on another one from the nightly backup."""
+    stage.narrate(f"Each host runs one of three k3s servers. The app {NAME} keeps a file in its volume on k3s-vm-pve3.")
+    path = write_file(stage, "k3s-vm-pve3", is_served=True)
+    stage.wait_until(lambda: bool(_running_apps(stage)), "the app is running")
+    _schedule_backs_up(stage)
+
+    stage.narrate("Now pve3 fails permanently. The other two servers keep k3s working.")
     stage.lab.fault("node-down", node="pve3")
     stage.wait_until(lambda: not stage.members()["k3s-vm-pve3"], "k3s reports k3s-vm-pve3 as NotReady")
-    stage.narrate("The other two servers keep k3s working. Make sure that the host is off, and give up its VM:")
-    removal = stage.homelab("delete-vm", "k3s-vm-pve3", "--host-is-gone", "--yes")
-    stage.check("k3s-vm-pve3" not in stage.members(), "its k3s node is gone")
-    stage.narrate("To create the VM on another host, copy the printed values to .env:")
-    stage.change_env(**dict(re.findall(r"^ +(\w+_3)=(.*)$", removal.output, re.MULTILINE)))
-    stage.homelab()
+    stage.narrate("A host may only be rebooting, so it counts as dead after five minutes. The demo skips them.")
+    stage.lab.look(_age_outages)
+
+    stage.narrate("recover shows what it has found and where the VM will go, and asks. --yes skips the question.")
+    stage.homelab("recover", "pve3", "--yes", says=["Proxmox has a backup of k3s-vm-pve3", "Recovered k3s-vm-pve3"])
+    stage.check(stage.lab.shell("k3s-vm-pve3", f"cat {path}").strip() == CONTENT, "the file is back")
     stage.check(list(stage.cluster()["members"].values()) == ["voter"] * 3, "etcd has three voting members again")
     _are_ready(stage, ["pve1", "pve2", "pve3"])
+
+
+def _age_outages(world: World) -> None:
+    """Let Proxmox forget the statistics of the hosts that are down."""
+    for node in world.nodes.values():
+        if node.isolation:
+            node.isolation = replace(node.isolation, since=node.isolation.since - STATISTICS_KEPT_S)
 
 
 @scenario("lost-files", seed="self-founded")
