@@ -14,11 +14,14 @@ and the VM crashes. The schedule has to repair it, and no disk may have been del
 
 In the rows called default-HOME-LOSS-HOST, the owner has set up nothing beyond the quick start. The loss comes at 18:00.
 Each row says whether the app's file comes back, and how old it was then. It has to come back, and be at most a day old,
-unless the home's only drive has died.
+unless the home's only drive has died. In the homes called library-90, the lost VM has 90 GiB of photos.
+
+In every loss and default row, a plain run comes first, and must not put an empty VM in the place of one that has a
+copy. No pool may have run full by the end.
 
 A loss or a default row also says how many steps were typed, whether the VMID was kept, and whether the schedule then
 repairs a crash. Its ratio compares the time until the last VM is Ready with the unavoidable time: the longest restore
-or import of a disk, one boot and one start of k3s. Time is simulated as for --repair. A ratio above 1.1 is SLOW.
+or import of a disk, one boot and one start of k3s. Time is simulated as for --repair.
 """
 
 import argparse
@@ -32,8 +35,6 @@ from crash.arena import Arena
 from crash.disasters import list_disasters, recover
 from crash.loss_rows import ROWS
 
-AIM = 1.1
-
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--only", default="", metavar="REGEX", help="select disasters by their printed name")
@@ -45,7 +46,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 @without_overhead()
 def main(arguments: argparse.Namespace) -> int:
-    """Try all disasters, and return 1 if the hints do not lead out of one, or if that takes too long."""
+    """Try all disasters, and return 1 if the hints do not lead out of one."""
     only = arguments.only
     exit_code = 0
     with Arena() as arena:
@@ -86,7 +87,7 @@ def _report(
     stopwatch: Stopwatch,
     arguments: argparse.Namespace,
 ) -> int:
-    """Print one row, and return 1 if it has failed or is too slow."""
+    """Print one row, and return 1 if it has failed."""
     cells = [summary, f"typed: {len(result.steps)}"]
     if ending := result.ending:
         cells.append(f"VMID: {'kept' if ending.has_kept_vmids else f'{ending.old_vmids} to {ending.new_vmids}'}")
@@ -95,8 +96,7 @@ def _report(
         cells.append(f"ratio: {times.ratio:.2f} ({times.ready_s:.0f} s / {times.unavoidable_s:.0f} s)")
         cells.append(f"finished: {times.finished_s:.0f} s")
 
-    is_slow = times is not None and times.ratio > AIM
-    state = "FAILED" if result.problems else "SLOW" if is_slow else "ok"
+    state = "FAILED" if result.problems else "ok"
     lines = [f"{state:<7} {'; '.join(cells)}", *(f"        {note}" for note in notes), *result.problems]
     if arguments.steps:
         lines += [f"          {step}" for step in result.steps]

@@ -22,6 +22,7 @@ from crash.arena import Arena
 from crash.disasters import check_schedule
 from crash.only_host import PROCEDURE
 from crash.owner import Owner, Step, WrongTurn
+from crash.pools import leave_free, list_full_pools
 from pvelab.lab import GIB, LOCAL, LOCAL_LVM, Lab, LabSpec, NodeSpec, StorageSpec
 from support.direct import send_requests_directly
 from support.homes import sparing_folder
@@ -37,6 +38,9 @@ LOSS_HOUR = 18
 RUN_HOURS = (1, 2, 3, 4, 5, 6, 12, LOSS_HOUR)
 """A real schedule runs every few minutes, but its runs by day only cost time here."""
 MAX_AGE_S = 86_400
+LIBRARY_GIB = 90
+SYSTEM_GIB = 8
+"""What Ubuntu, k3s and the apps' images take."""
 
 
 def _build_spec(count: int, *added: StorageSpec) -> LabSpec:
@@ -54,8 +58,15 @@ HOMES = {
     "three-hosts": _build_spec(3),
     "first-user": joined_home.FOUR_HOSTS,
     "adopted": _build_spec(3),
+    "library-90-one-drive": _build_spec(1),
+    "library-90-nas": _build_spec(1, NAS),
+    "library-90-three-hosts": _build_spec(3),
+    "library-90-crowded": _build_spec(3),
 }
-"""With two SSDs, the VM is on the second one. The schedule runs on the first host."""
+"""With two SSDs, the VM is on the second one. The schedule runs on the first host.
+
+In the crowded home, another guest fills the pool of the host that a recovery would otherwise choose.
+"""
 
 
 class Row(NamedTuple):
@@ -91,6 +102,13 @@ ROWS = (
     Row("adopted", "dead-drive", "pve2"),
     Row("adopted", "dead-host", "pve3"),
     Row("adopted", "dead-host", "pve1"),
+    Row("library-90-one-drive", "deleted-vm", "pve1"),
+    Row("library-90-nas", "dead-boot-drive", "pve1"),
+    Row("library-90-three-hosts", "deleted-vm", "pve2"),
+    Row("library-90-three-hosts", "dead-drive", "pve2"),
+    Row("library-90-three-hosts", "dead-host", "pve3"),
+    Row("library-90-three-hosts", "dead-host", "pve1"),
+    Row("library-90-crowded", "dead-host", "pve3"),
 )
 
 
@@ -114,10 +132,17 @@ def play(row: Row, stopwatch: Stopwatch | None = None) -> Result:
         lab = home.lab
         names = sorted(world.ready_members(lab))
         victim = next(vm for vm in _list_vms(lab, row.host) if vm.name in names)
+        if row.home.startswith("library-90"):
+            _add_library(lab, victim.name, names)
         lost_at = _live(home, names)
+        if row.home == "library-90-crowded":
+            leave_free(lab, "pve1", LOCAL_LVM.name, LIBRARY_GIB * GIB)
+
         owner = Owner(home, stopwatch=stopwatch)
         try:
             _strike(owner, row, victim)
+            if row.has_copy:
+                _run_once(owner, victim)
             owner.follow_status()
             if row.fate == "dead-boot-drive" and (line := f"homelab schedule --on {row.host}") not in owner.steps:
                 owner.take(Step(line, ""))  # the runbook's next step
@@ -130,6 +155,7 @@ def play(row: Row, stopwatch: Stopwatch | None = None) -> Result:
         problems = [f"{name} has lost its latest file." for name in files if files[name] != lost_at]
         if row.has_copy and (age_s is None or age_s > MAX_AGE_S):
             problems.append(f"{victim.name} has not come back with a file from the last day.")
+        problems += list_full_pools(lab)
         if evidence := check_schedule(home):
             problems.append(evidence)
         ending = crash_recovered_vm(home, {victim.name: victim.vmid})
@@ -166,9 +192,18 @@ def _build_home(arena: Arena, name: str) -> Iterator[QuickStart]:
             lab.reset("template-clones", layout="k3s-ansible", servers=3)
             home.adopt()
             home.schedule(first_host)
+        elif name.startswith("library-90"):
+            home.create(first_host, VM_DISK_SIZE="200G", **{f"VM_DISK_SIZE_{n}": None for n in (1, 2, 3)})
         else:
             home.create(first_host, **({"STORAGE_1": FAST.name} if name == "two-ssds" else {}))
         yield home
+
+
+def _add_library(lab: Lab, victim: str, names: list[str]) -> None:
+    """Give the disks a realistic weight. Copies are made fast, because each step of simulated time costs real time."""
+    for name in names:
+        lab.fault("pod-data", machine=name, gib=SYSTEM_GIB + (LIBRARY_GIB if name == victim else 0))
+    lab.look(lambda state: setattr(state.timings, "import_bytes_per_s", 10 * GIB))
 
 
 def _live(home: QuickStart, names: list[str]) -> int:
@@ -200,6 +235,15 @@ def _strike(owner: Owner, row: Row, victim: _Vm) -> None:
     else:
         _reinstall(owner, row.host)
     home.tick(24, every=12)
+
+
+def _run_once(owner: Owner, victim: _Vm) -> None:
+    """Run `homelab`, as many owners do first. Raises WrongTurn if that creates a VM."""
+    lab = owner.home.lab
+    before = {world.uuid_of(vm) for vm in lab.snapshot()["vms"].values()}
+    owner.transcript.append(f"$ homelab\n{owner.home.laptop().text}")
+    if {world.uuid_of(vm) for vm in lab.snapshot()["vms"].values()} - before:
+        raise WrongTurn(f"a run has put an empty VM in the place of {victim.name}")
 
 
 def _reinstall(owner: Owner, host: str) -> None:

@@ -38,12 +38,6 @@ class Loss(NamedTuple):
         """The host of the schedule and the replicas, which survives."""
         return next(host for host in self.all_hosts if self.fate != "dead" or host not in self.hosts)
 
-    @property
-    def stops_cluster(self) -> bool:
-        servers = [host for host, role in zip(self.all_hosts, self.roles, strict=True) if role == "s"]
-        lost = self.outside + sum(host in self.hosts for host in servers)
-        return 2 * lost >= self.outside + len(servers)
-
 
 class Row(NamedTuple):
     """A loss with its copies, which are made an hour apart in this order, and the right result."""

@@ -21,6 +21,7 @@ from crash.arena import Arena
 from crash.disasters import check_schedule
 from crash.loss_rows import DEFAULT_RATIO, LATEST, NOTHING, Loss, Row
 from crash.owner import Owner, WrongTurn, run_kubectl
+from crash.pools import list_full_pools
 from crash.ways_back import Offers, find_way, find_way_of_run
 from pvelab.lab import GIB, LOCAL, LOCAL_ZFS, LabSpec, NodeSpec, StorageSpec
 from support.direct import send_requests_directly
@@ -56,7 +57,7 @@ def play(row: Row, interval_minutes: int = 2, stopwatch: Stopwatch | None = None
     with Arena(build_spec(row), stopwatch.clock if stopwatch else None) as arena:
         with lose(arena, row) as (home, lost, alert):
             vmids = set(arena.lab.snapshot()["vms"])
-            offers, transcript = _collect_offers(home, row.loss, alert)
+            offers, transcript = _collect_offers(home, alert)
             if set(arena.lab.snapshot()["vms"]) == vmids:
                 owner = Owner(home, pastes=str(row) in PASTED, stopwatch=stopwatch)
                 return _follow_status(owner, row, lost, offers, transcript, interval_minutes)
@@ -195,7 +196,7 @@ def _wait_for_alert(home: QuickStart) -> str:
 # --- The way back -----------------------------------------------------------------------------------------------------
 
 
-def _collect_offers(home: QuickStart, loss: Loss, alert: str) -> tuple[Offers, list[str]]:
+def _collect_offers(home: QuickStart, alert: str) -> tuple[Offers, list[str]]:
     """Return what each answer offers first, and the answers themselves."""
     status = home.laptop("status").text
     if "homelab recover" in status:
@@ -208,8 +209,8 @@ def _collect_offers(home: QuickStart, loss: Loss, alert: str) -> tuple[Offers, l
     has_created_vm = set(home.lab.snapshot()["vms"]) != vmids
     offers = Offers(
         status=find_way(status),
-        plan=find_way_of_run(plan, creates_vm=plans_vm, is_cluster_down=loss.stops_cluster),
-        run=find_way_of_run(run, creates_vm=has_created_vm, is_cluster_down=loss.stops_cluster),
+        plan=find_way_of_run(plan, creates_vm=plans_vm),
+        run=find_way_of_run(run, creates_vm=has_created_vm),
         alert=find_way(alert) if alert else "no alert",
     )
     return offers, [f"The alert:\n{alert}", f"$ homelab plan\n{plan}", f"$ homelab\n{run}"]
@@ -235,6 +236,7 @@ def _follow_status(
     claim = _find_newest_claim(home, row)
     if claim != row.claim:
         problems.append(f"The newest claim is {claim}, and not {row.claim}.")
+    problems += list_full_pools(home.lab)
     if evidence := check_schedule(home):
         problems.append(evidence)
 

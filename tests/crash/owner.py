@@ -25,6 +25,8 @@ HOST = re.compile(r"\b[Oo]n (pve\d?|fawn|piglet|horse)\b[^.]*:$")
 ONLY_LOOKS = ("homelab status", "homelab logs", "homelab help", "homelab doctor")
 NEEDS_OWN_BACKUP = "homelab restore FILE"
 """The owner has no backup besides those that homelab finds."""
+NEEDS_NEW_HOST = "homelab init"
+"""A recovery names this for the day on which the owner has bought another host."""
 RECOVER = "homelab recover"
 ASKS_FIRST = ("restore", "rebuild", "delete-vm", "schedule", "stop")
 TWO_SERVERS = "error: the cluster has only two voting servers"
@@ -52,7 +54,7 @@ def list_steps(screen: str) -> Iterator[Step]:
             host = named[1] if named else ""
             if quoted := QUOTED_IN_STEP.match(line):
                 yield Step(quoted[1], host)
-        elif not command[1].startswith((*ONLY_LOOKS, NEEDS_OWN_BACKUP)):
+        elif not command[1].startswith((*ONLY_LOOKS, NEEDS_OWN_BACKUP, NEEDS_NEW_HOST)):
             yield Step(command[1], host)
 
 

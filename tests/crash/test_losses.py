@@ -53,7 +53,7 @@ def test_files_outlast_the_only_hosts_boot_drive_on_its_second_drive_although_th
     ("offers", "verdict"),
     [
         (Offers("replica", "replica", "replica", "replica"), "RIGHT"),
-        (Offers("replica", "replica*", "replica*", "(status)"), "SAFE"),
+        (Offers("replica", "replica", "replica", "(status)"), "SAFE"),
         (Offers("(status)", "replica", "replica", "replica"), "WRONG"),
         (Offers("replica", "replica", "empty-vm", "replica"), "WRONG"),
         (Offers("replica", "replica", "replica", "no alert"), "WRONG"),

@@ -21,11 +21,16 @@ COMMANDS = {
     "detach": r"qm set \d+ --delete scsi",
     "forget": r"homelab forget-cluster",
 }
-COPIES = {
+SENTENCES = {
     "disks": r"disks of \S+ still exist",
     "replica": r"has a ZFS replica",
     "proxmox-backup": r"Proxmox has a backup",
+    "from-server": r"The cluster can continue from the database of",
+    "homelab-backup": r"The cluster can be restored from the backup of",
+    "empty-vm": r"An empty VM can replace",
+    "forget": r"No backup was found on this machine, and no server is left",
 }
+"""An alert and a run name the way in words, and leave its commands to `recover`."""
 GIVING_UP = {"empty-vm": r"homelab delete-vm \S+ --host-is-gone"}
 """This command also begins the return of a server's copy, so it counts only if no copy is offered."""
 
@@ -42,26 +47,20 @@ class Offers(NamedTuple):
         """Return RIGHT if all offer the right way, SAFE if the others at least lead to `status`, or else WRONG."""
         if set(self) == {right}:
             return "RIGHT"
-        if self.status == right and set(self) <= {right, f"{right}*", SEE_STATUS}:
+        if self.status == right and set(self) <= {right, SEE_STATUS}:
             return "SAFE"
         return "WRONG"
 
 
 def find_way(text: str) -> str:
-    """Return the way of the first command that is one, or else the first copy that the text names."""
-    way = _find_first(COMMANDS, text) or _find_first(COPIES, unwrapped(text)) or _find_first(GIVING_UP, text)
+    """Return the way of the first command that is one, or else the first one that the text names."""
+    way = _find_first(COMMANDS, text) or _find_first(SENTENCES, unwrapped(text)) or _find_first(GIVING_UP, text)
     return way or (SEE_STATUS if re.search("homelab (status|recover)", text) else "nothing")
 
 
-def find_way_of_run(text: str, *, creates_vm: bool, is_cluster_down: bool) -> str:
-    """Return the way of a run or its plan. One that creates a VM has chosen `empty-vm`.
-
-    While k3s works, a run is meant to replace a deleted VM. If it names a copy first, that way is returned with a `*`.
-    """
-    if not creates_vm:
-        return find_way(text)
-    copy = "" if is_cluster_down else _find_first(COPIES, unwrapped(text))
-    return f"{copy}*" if copy else "empty-vm"
+def find_way_of_run(text: str, *, creates_vm: bool) -> str:
+    """Return the way of a run or its plan. One that creates a VM has chosen `empty-vm`, whatever else it names."""
+    return "empty-vm" if creates_vm else find_way(text)
 
 
 def _find_first(patterns: Mapping[str, str], text: str) -> str:
