@@ -10,8 +10,10 @@ from pvelab.lab import NotSettled
 from support.scenarios.harness import Homelab
 from support.scenarios.interruptions import killed_at_command, left_over
 from support.scenarios.long_waits import with_sparse_polling
+from support.scenarios.new_computer import forget_everything
 from support.scenarios.one_disk import PHOTO, with_photo
 from support.scenarios.saved_home import SavedHome
+from support.scenarios.workload_data import mount_in_pod, states, write_state
 from support.scenarios.world import ALL_MEMBERS, all_ready, k3s, ready_members, uuid_of, voters
 
 pytestmark = with_sparse_polling
@@ -285,3 +287,76 @@ def test_only_server_outside_proxmox_is_replaced_without_a_terminal_once_it_has_
 
     assert "Continue only if k3s-server is gone for good. Recover?" in declined.text
     assert (run.exit_code, ready_members(lab)) == (0, ALL_MEMBERS), run.text
+
+
+def test_abandoned_recovery_is_planned_again_on_a_new_computer_and_keeps_the_vmid(lab, home):
+    mend = lab.lasting_fault("backup-damaged", node="pve1", volume=prepare(lab), verified=0)
+    lose_host(lab)
+    assert home(*RECOVER).exit_code == 1
+    assert home("recover", "--abandon").exit_code == 0
+    mend()
+    forget_everything(home.homelab)
+
+    run = home(*RECOVER)
+
+    assert run.exit_code == 0, run.text
+    assert describe_result(lab) == (["pve2"], "saved", True)
+    assert sorted(lab.snapshot()["vms"]) == [100, 101, VMID]
+    assert "NODE_3=pve2" in home.env_file.read_text()
+
+
+def test_vm_is_restored_only_where_it_fits_although_a_failed_start_has_left_a_drive_there(lab, home):
+    prepare(lab)
+    storages = {host: lab.system_disk(vmid).partition(":")[0] for host, vmid in (("pve1", 100), ("pve2", 101))}
+    lab.shell("pve1", f"pvesm alloc {storages['pve1']} {VMID} vm-{VMID}-cloudinit 4M")
+    revive = lose_host(lab)
+    lab.fault("storage-full", node="pve2", storage=storages["pve2"])
+    make_room = lab.lasting_fault("storage-full", node="pve1", storage=storages["pve1"])
+    vms = lab.snapshot()["vms"].keys()
+
+    refusal = home(*RECOVER)
+
+    assert (refusal.exit_code, f"No storage has room for {NAME}" in refusal.err) == (1, True), refusal.text
+    assert (lab.snapshot()["vms"].keys(), len(voters(lab))) == (vms, 3)
+
+    make_room()
+    run = home(*RECOVER)
+
+    assert run.exit_code == 0, run.text
+    assert f"{NAME} moves to {storages['pve1']} on pve1." in run.out
+    assert describe_result(lab) == (["pve1"], "saved", True)
+
+    revive()
+    wait_five_minutes(lab)
+    assert f"on pve3 has disks with the VMID of {NAME}" in home("status", "--details").text
+
+
+def test_first_server_under_proxmox_ha_comes_back_with_a_host_path_of_its_os_disk(lab, home):
+    first = "k3s-vm-pve1"
+    assert home().exit_code == 0  # this computer now knows the servers that .env does not list
+    write_state(lab, first, ("/srv/photos",), "saved")
+    mount_in_pod(lab, ("/srv/photos",), (), first, first)
+    lab.shell("pve1", "pvesm add nfs nas --server nas --export /backups --content backup; vzdump 100 --storage nas")
+    lab.shell("pve1", "ha-manager add vm:100 --state ignored")
+    lab.fault("node-down", node="pve1")
+    wait_five_minutes(lab)
+
+    run = home("recover", first, "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert states(lab, first, ("/srv/photos",)) == {"saved"}
+    assert (ready_members(lab), len(voters(lab)), k3s(lab)["diverged"]) == ({first, "k3s-vm-pve2", NAME}, 3, [])
+
+
+def test_store_that_proxmox_no_longer_knows_is_brought_back_for_its_archive(lab, home):
+    name, store = "k3s-vm-pve2", "homelab-local-zfs-pve2"
+    lab.shell("pve2", f"bash -c : make_store.sh create zfspool rpool/data 50000 {store} /mnt/pve/{store} pve2")
+    with_photo(lab, name)
+    lab.shell("pve2", f"vzdump 101 --storage {store}; qm stop 101; qm destroy 101; pvesm remove {store}")
+    wait_five_minutes(lab)
+    assert f"first brings back their storage {store}" in home("recover", "--dry-run").out
+
+    run = home("recover", name, "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert lab.shell(name, f"cat {PHOTO}").strip() == "mine"

@@ -6,10 +6,10 @@ import pytest
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import TimedOut
-from homelab.model import GIB, ClusterStatus, ProxmoxHost
+from homelab.model import GIB, ClusterStatus, ProxmoxHost, VolumeRow
 from homelab.model.recovery_step import StepKind
 from homelab.recovery.archive_streams import ArchiveStream
-from homelab.recovery.room import count_kept_bytes, place_backups
+from homelab.recovery.room import count_kept_bytes, is_too_large, place_backups
 from homelab.recovery.surviving_copies import CopyKind, VmCopy
 from unit.builders import HOST, STORAGE, config, node_config, vm
 from unit.contexts import context
@@ -141,3 +141,13 @@ def test_replica_stays_where_it_is():
 @pytest.mark.parametrize(("kind", "kept_gib"), [("lvmthin", 30), ("lvm", 0)])
 def test_a_tenth_of_a_thin_storage_stays_free(kind, kept_gib):
     assert count_kept_bytes(home([], []), "pve1", pool(100, kind=kind)) == kept_gib * GIB
+
+
+@pytest.mark.parametrize(
+    ("storage", "volume", "is_certain"),
+    [("local-zfs", "nas:backup/a.vma", True), ("local-zfs", "pbs:backup/vm/107/2037", False), ("gone", "nas:a", False)],
+)
+def test_chosen_backup_is_too_large_only_if_that_is_certain(storage, volume, is_certain):
+    archive = VolumeRow(volume, "backup", 200 * GIB, 107)
+
+    assert is_too_large(home([pool(100)], []), "pve1", storage, archive) is is_certain

@@ -34,8 +34,12 @@ async def mv(world: World, node: Node, process: Process) -> int:
 async def zfs(world: World, node: Node, process: Process) -> int:
     """List the snapshots that replication has left on this target. Source: ReplicationState.pm.
 
-    Given a store's volume, list its snapshots instead.
+    Given a store's volume, list its snapshots instead. `zfs list -H -o name -d 1 DATASET` lists its store.
     """
+    if process.argv[1:-1] == ["list", "-H", "-o", "name", "-d", "1"]:
+        for name in (process.argv[-1], *stores.list_volumes(node, process.argv[-1])):
+            process.print(name)
+        return 0
     if process.argv[1:7] != ["list", "-H", "-t", "snapshot", "-o", "name"]:
         process.print_error("pvelab implements only `zfs list -H -t snapshot -o name [VOLUME]`")
         return 2

@@ -258,3 +258,29 @@ def test_retention_removes_the_oldest_backups_of_a_vmid_unless_they_are_protecte
     with pytest.raises(ResourceException, match="does not implement"):
         content(first).put(notes="mine")
     assert "does not implement" in cluster.shell("pve3", "vzdump 102 --prune-backups keep-daily=1 2>&1 || true")
+
+
+def test_restore_takes_the_room_of_its_data_and_pauses_the_guests_of_a_pool_that_it_fills(cluster):
+    lab = cluster
+    lab.fault("pod-data", machine=VM, gib=5)
+    archive = back_up(lab)
+    storage = pve3(lab).storage("vmdata").status
+    before = storage.get()["used"]
+
+    lab.shell("pve3", f"qmrestore {archive} 200 --unique")
+    assert storage.get()["used"] - before >= 5 << 30
+
+    lab.fault("storage-full", node="pve3", storage="vmdata")
+    assert ended(lab, pve3(lab).qemu.post(vmid=201, archive=archive)) != "OK"
+    assert status(lab) == ("io-error", None)
+
+
+@pytest.mark.parametrize(("release", "keys"), [("9.2", {"memory"}), ("9.3", {"memory", "lock", "meta"})])
+def test_vm_is_almost_empty_during_its_restore_and_has_a_lock_only_on_a_new_release(cluster, release, keys):
+    lab = cluster
+    archive = back_up(lab)
+    lab.fault("hosts-upgraded", to=release)
+
+    pve3(lab).qemu.post(vmid=200, archive=archive)
+
+    assert config(lab, 200).keys() - {"digest"} == keys

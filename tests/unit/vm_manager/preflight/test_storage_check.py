@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from contextlib import nullcontext
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -12,9 +14,15 @@ from homelab.errors import NodeFailed, Problem, Unreachable
 from homelab.health_checker.findings.full_storage import judge_storage
 from homelab.model import GIB, StorageState, Verdict, VmFacts, VolumeRow
 from homelab.model.proxmox import StorageUsage
-from homelab.vm_manager.preflight.storage import check_image_storage, check_space, check_storage, content_commands
+from homelab.vm_manager.preflight.storage import (
+    check_image_storage,
+    check_mounted,
+    check_space,
+    check_storage,
+    content_commands,
+)
 from support.changes import replace
-from unit.builders import STORAGE, node_config, node_facts, vm
+from unit.builders import HOST, STORAGE, node_config, node_facts, vm
 
 LOCAL = replace(STORAGE, name="local", kind="dir", content=frozenset({"iso", "backup"}))
 TANK = replace(STORAGE, name="tank", kind="dir")
@@ -235,3 +243,26 @@ def test_storage_has_a_warning_whenever_it_refuses_a_repair(kind: str, is_sparse
             assert judge_storage(usage, [node_facts(Verdict.HEALTHY, found)]), f"{free_bytes / GIB} GiB are free"
 
     assert refusals
+
+
+@pytest.mark.parametrize(
+    ("settings", "volumes", "root_free_bytes", "is_refused"),
+    [
+        pytest.param({"path": "/mnt/pve/tank"}, [], TANK.free_bytes, True, id="its drive is missing"),
+        pytest.param({"path": "/mnt/tank"}, ["tank:1/vm-1-cloudinit.qcow2"], TANK.free_bytes, True, id="failed start"),
+        pytest.param({"path": "/mnt/pve/tank"}, [], GIB, False, id="its drive is mounted"),
+        pytest.param({"path": "/mnt/tank"}, ["tank:1/vm-1-disk-0.raw"], TANK.free_bytes, False, id="it is in use"),
+        pytest.param({"path": "/mnt/tank", "is_mountpoint": "no"}, [], TANK.free_bytes, False, id="it has no drive"),
+        pytest.param({"path": "/var/lib/vms"}, [], TANK.free_bytes, False, id="no drive is mounted there"),
+    ],
+)
+def test_vm_is_not_created_in_the_empty_folder_of_a_drive(
+    settings: dict[str, str], volumes: list[str], root_free_bytes: int, *, is_refused: bool
+) -> None:
+    pve = Mock(Proxmox)
+    pve.host.return_value = HOST._replace(root_free_bytes=root_free_bytes)
+    pve.storage_settings.return_value = [{"storage": "tank", **settings}]
+    pve.storage_content.return_value = [VolumeRow(volume, "images", 1, 1) for volume in volumes]
+
+    with pytest.raises(NodeFailed, match="tank is not mounted") if is_refused else nullcontext():
+        check_mounted(pve, node_config(disk_storage="tank"), [TANK])
