@@ -62,10 +62,11 @@ def test_one_answer_adds_an_alarm_that_rings_for_a_dead_host_survives_a_move_and
     home.must("notify", "--test")
 
     home.kill_host("pve3")
-    home.tick(60, every=60)
+    home.tick(60, every=30)
     assert headlines(ntfy) == [
         "homelab can notify you: a test",
         "The silence alarm works: a test",
+        "Self-repair has fallen silent: needs attention",
         "Self-repair has been silent for 1h: needs attention",
     ]
     assert home.laptop("notify", "--test").exit_code == 1
@@ -76,7 +77,7 @@ def test_one_answer_adds_an_alarm_that_rings_for_a_dead_host_survives_a_move_and
     old = home.machines["pve3"]
     old.tick()
     old.homelab(old.root, ["schedule", "--off"])
-    assert (headlines(ntfy), len(ntfy.waiting)) == ([], 1)
+    assert (headlines(ntfy), len(ntfy.waiting)) == (["Self-repair is back: update"], 1)
 
     home.set(PING_URL=ntfy.alarm_url)  # an edit that the schedule never gets
     home.must("schedule", "--off")

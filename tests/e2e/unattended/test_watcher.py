@@ -146,7 +146,7 @@ def test_host_that_refuses_ssh_is_passed_over_and_status_says_if_none_is_left(la
     (run,) = home.tick(6, every=6)
 
     assert run.exit_code == 0
-    assert "No host watches the schedule, because it could not" in home.must("schedule", "--show").out
+    assert "No host watches the schedule, because no other host" in home.must("schedule", "--show").out
 
 
 def test_stop_lets_the_schedules_host_be_off_for_a_day(watched_home):
