@@ -1,8 +1,8 @@
 """Measure the minutes until the owner hears of each single failure, in the quick start's home with ntfy.
 
-Time is simulated, and ntfy is a stand-in. Each failure comes just after a scheduled run that has renewed ntfy's alarm,
-which is the worst moment. It counts as heard with the first message that is about it. It is then repaired, and the next
-one comes more than an hour later.
+Time is simulated, and ntfy is a stand-in. Each failure comes just after a scheduled run that has renewed the alarms
+at ntfy and on the watcher, which is the worst moment. It counts as heard with the first message that is about it. It is
+then repaired, and the next one comes more than an hour later.
 """
 
 import argparse
@@ -36,6 +36,8 @@ class Failure(NamedTuple):
     least_hosts: int = 1
     urgent_minutes: int | None = None
     """With one host, only an urgent message counts, and this is its aim."""
+    watched_minutes: int | None = None
+    """The aim if another host can watch the schedule."""
 
 
 def _crash_vm(home: QuickStart) -> Repair:
@@ -91,7 +93,7 @@ FAILURES = {
     "ingress": Failure(_crash_ingress, "ingress"),
     "full-disk": Failure(partial(_break_vm, "guest-disk-full"), "full"),
     "other-host": Failure(partial(_kill_host, "pve3"), "pve3", least_hosts=3),
-    "schedule-host": Failure(partial(_kill_host, "pve1"), "self-repair", aim_minutes=60),
+    "schedule-host": Failure(partial(_kill_host, "pve1"), "self-repair", aim_minutes=60, watched_minutes=25),
     "power": Failure(_cut_power, "self-repair", aim_minutes=60),
 }
 
@@ -133,7 +135,8 @@ def main(arguments: argparse.Namespace) -> int:
                 if host_count < failure.least_hosts:
                     continue
                 urgent_minutes = failure.urgent_minutes if host_count == 1 else None
-                aim_minutes = urgent_minutes or failure.aim_minutes
+                watched_minutes = failure.watched_minutes if host_count > 1 else None
+                aim_minutes = urgent_minutes or watched_minutes or failure.aim_minutes
                 minutes, message = measure(home, ntfy, failure, is_urgent=urgent_minutes is not None)
                 figure = f"--hosts {host_count}, {name}: {minutes:.1f} minutes (aim: {aim_minutes})"
                 sys.stdout.write(f"{figure}, {message.priority} priority: {message.title}\n")

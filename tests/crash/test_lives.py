@@ -41,6 +41,17 @@ def test_owner_hears_of_an_outage_and_its_end_although_a_server_keeps_hanging(st
     assert "The cluster is down: needs attention" in transcript
 
 
+def test_owner_hears_that_the_schedules_host_has_died_and_that_it_is_back(stage: Stage) -> None:
+    steps = [Step("outage", 1), Step("wait", value=1860), Step("mend")]
+
+    failure = play(stage, Shape(Layout.THREE_SERVERS, is_quick_start=True), steps)
+
+    transcript = "\n".join(stage.transcript)
+    assert failure is None, transcript
+    assert stage.events["judged dead schedule"] == 1, transcript
+    assert "Self-repair is back: update" in transcript
+
+
 def test_accepted_loss_of_quorum_counts_as_damage(stage: Stage) -> None:
     steps = [Step("crash", 1), Step("command", 2, "stop {vm} --yes"), Step("heed")]
 

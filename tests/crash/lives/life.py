@@ -22,6 +22,7 @@ from pvelab.lab import HOURLY_JOB, SeedFailed, dotenv_text
 ALERT_RUNS = 9
 REPAIR_RUNS = 12
 """A VM that is down must be reported or repaired within this many scheduled runs."""
+WATCHER_WAIT_S = 21 * 60 + 2 * INTERVAL_S
 HALF_AN_HOUR_AND_MORE_S = 1900
 """Longer than the delay after a scheduled run's failed attempt."""
 
@@ -60,6 +61,8 @@ class Life:
         """When each VM last crashed or hung."""
         self._full_disks: set[str] = set()
         self._image_count = 0
+        self._watched_at = 0.0
+        """When a scheduled run last had to give its watcher the alarm, or 0 if a `stop` may have lifted that."""
 
     def begin(self) -> None:
         """Create or join a cluster, put data on each node, and let the schedule see it."""
@@ -98,6 +101,7 @@ class Life:
         self._pass_time(60)
         self._parked -= self.home.list_working() - self.home.list_kept_off()
         self.oracle.check_files()
+        self._check_dead_schedule_is_told()
         if step.kind != "schedule":
             self.oracle.check_status()
 
@@ -126,6 +130,7 @@ class Life:
         with self.oracle.keeping_registries(line, self.home.choose_env(step.is_on_laptop)):
             exit_code = self._run_command(line, step).exit_code
         if line.startswith("stop"):
+            self._watched_at = 0
             self._parked |= self.home.list_kept_off()  # after a kill, the shutdown may still be under way
         elif line.startswith("delete-vm"):
             if exit_code in (0, KILLED) or step.vm not in self.home.read_vms():
@@ -270,7 +275,24 @@ class Life:
             raise Failure("stale all-clear", f"the newest message says healthy again, but for 20 minutes {untold[0]}")
         if self.home.is_scheduler_up():
             self._check_outage_is_told(said)
+            self._watched_at = 0 if self._parked else self.stage.arena.clock.now()
         return said
+
+    def _check_dead_schedule_is_told(self) -> None:
+        """The owner hears that the schedule's host has died, if the next host has kept running since the last runs."""
+        if self.home.is_scheduler_up() or not self._watched_at:
+            return
+        settings = self.home.read_scheduled_settings()
+        others = [name for name in HOSTS if name != SCHEDULE_HOST and name in settings.values()]
+        hosts = self.lab.look(lambda world: world.nodes)
+        if not (others and hosts[others[0]].is_up and hosts[others[0]].booted_at + INTERVAL_S < self._watched_at):
+            return
+        if self.stage.arena.clock.now() - hosts[SCHEDULE_HOST].down_since < WATCHER_WAIT_S:
+            return
+
+        self.stage.events["judged dead schedule"] += 1
+        if not self.oracle.is_silence_told():
+            raise Failure("untold outage", "the schedule's host has been off for 31 minutes, and no alert is open")
 
     def _check_outage_is_told(self, said: Said) -> None:
         """The owner hears of an outage that they have not caused with `stop`, and of its end."""

@@ -23,6 +23,7 @@ STOPS_ETCD = ("stop --all", "restore")
 FIRST_NOTE, LATER_NOTE = "/home/ubuntu/first", "/home/ubuntu/later"
 UNSENT_EDITS = "does not have your latest edits"
 CONFIG_MAP = "precious"
+SILENT, BACK = "Self-repair has fallen silent", "Self-repair is back"
 LIST_REGISTRIES = "ls /etc/rancher/k3s/registries.yaml 2>/dev/null || true"
 
 
@@ -61,6 +62,8 @@ class Oracle:
     envs_with_registries: set[Path] = field(default_factory=set)
     has_open_alert: bool = False
     has_heard_of_repeated_hangs: bool = False
+    has_heard_of_silence: bool = False
+    """The watcher's last word is its alert."""
     phone: Phone = field(default_factory=Phone)
     _vitals: Vitals | None = None
     _damage: list[str] = field(default_factory=list)
@@ -134,6 +137,9 @@ class Oracle:
         stage.events["scheduled run" if line == SCHEDULED_RUN else "command"] += 1
         stage.events["killed run"] += exit_code == KILLED
         for one in messages:
+            if SILENT in one.title or BACK in one.title:  # these say nothing about the cluster
+                self.has_heard_of_silence = SILENT in one.title
+                continue
             is_over = one.title.endswith("healthy again") or "resolved" in f"{one.title} {one.text}".lower()
             self.has_open_alert = one.title.endswith("needs attention") or (self.has_open_alert and not is_over)
             self.has_heard_of_repeated_hangs |= "keeps hanging" in f"{one.title} {one.text}"
@@ -144,6 +150,10 @@ class Oracle:
         if any(secret in whole for secret in self.secrets):
             raise Failure("secret", f"`homelab {line}` shows one")
         return Said(exit_code, text, messages)
+
+    def is_silence_told(self) -> bool:
+        """Return whether the watcher's alert is open, even if it has arrived since the last command."""
+        return self.has_heard_of_silence or any(SILENT in one.title for one in self.home.stage.receiver.got)
 
     def check_files(self) -> None:
         """The later note in /home may be on an old OS disk, as after a crash. All else must be in its place."""
