@@ -7,7 +7,7 @@ import sys
 import time
 import uuid
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from dotenv import dotenv_values
@@ -250,7 +250,7 @@ def _dead_host(stage: Stage) -> None:
     stage.lab.fault("node-down", node="pve3")
     stage.wait_until(lambda: not stage.members()["k3s-vm-pve3"], "k3s reports k3s-vm-pve3 as NotReady")
     stage.narrate("A host may only be rebooting, so it counts as dead after five minutes. The demo skips them.")
-    stage.lab.look(_age_outages)
+    stage.lab.look(_age_outage)
 
     stage.narrate("recover shows what it has found and where the VM will go, and asks. --yes skips the question.")
     stage.homelab("recover", "pve3", "--yes", says=["Proxmox has a backup of k3s-vm-pve3", "Recovered k3s-vm-pve3"])
@@ -259,11 +259,9 @@ def _dead_host(stage: Stage) -> None:
     _are_ready(stage, ["pve1", "pve2", "pve3"])
 
 
-def _age_outages(world: World) -> None:
-    """Let Proxmox forget the statistics of the hosts that are down."""
-    for node in world.nodes.values():
-        if node.isolation:
-            node.isolation = replace(node.isolation, since=node.isolation.since - STATISTICS_KEPT_S)
+def _age_outage(world: World) -> None:
+    """Let Proxmox forget the statistics of pve3, as it does once that host has been down for a while."""
+    world.nodes["pve3"].down_since -= STATISTICS_KEPT_S
 
 
 @scenario("lost-files", seed="self-founded")
