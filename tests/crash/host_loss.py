@@ -17,6 +17,7 @@ from crash.worlds import Condition, HostLoss, Setting
 
 BOOTED_S = 900.0
 EXIT_NOT_FOUND = 3
+PLACE = re.compile(r"--place (\S+)")
 PRINTED_SETTING = re.compile(r"^ +([A-Z0-9_]+)=(.*)$", re.MULTILINE)
 
 
@@ -66,7 +67,7 @@ class HostLossRun:
             if is_ha_resource:
                 yield f"{name} was given up, although HA may restart it"
             if self.loss.is_replaced and ended.exit_code == 0:
-                self.settings |= dict(PRINTED_SETTING.findall(ended.out))
+                self._move_block(name)
             else:
                 self._disable(name)
         else:
@@ -94,6 +95,14 @@ class HostLossRun:
             return ended
         self.events["kill while giving up a VM"] += 1
         return self._homelab(*arguments)
+
+    def _move_block(self, name: str) -> None:
+        """Give the block the host that `status` proposes. If it proposes none, a block on the dead host is disabled."""
+        if place := PLACE.search(self._homelab("status", "--details").out):
+            preview = self._homelab("delete-vm", name, "--host-is-gone", "--place", place[1], "--dry-run")
+            self.settings |= dict(PRINTED_SETTING.findall(preview.out))
+        elif name == OURS + self.loss.node:
+            self._disable(name)
 
     def _recover(self, *, must_recover: bool) -> Iterator[str]:
         """Check that each enabled block gets one running VM in k3s, and that the next run has nothing to do."""
