@@ -77,6 +77,7 @@ def test_pool_gets_no_backup_unless_a_fifth_of_its_metadata_is_known_to_be_free(
     home.metadata_percent = percent
 
     assert (home.take_turn(), home.scripts) == ("", [])
+    assert "cannot use local-lvm on pve1, because its metadata" in find_problem(home).cure
 
 
 def test_store_that_another_machine_has_created_is_no_news(home):
@@ -178,6 +179,16 @@ def test_store_is_measured_after_each_deletion_because_an_archive_may_free_more_
 
     assert home.take_turn()
     assert home.deleted_days == deleted
+
+
+def test_scratch_image_of_a_restore_displaces_no_archive(home):
+    home.add_store(87, pool_free_gib=81)
+    for day in (96, 97, 98, 99):
+        home.save(day, STORE, gib=75)
+    context = home.open()
+    context.result.pools = {"homelab-scratch-pve1"}
+
+    assert (home.take_turn(context), home.deleted_days) == ("", [])
 
 
 def back_up_night(home, day, used_gib, gib=75):

@@ -7,6 +7,8 @@ from importlib import resources
 from homelab.clients.proxmox.parsers import Row, get_text
 
 NAME = "homelab-unpack"
+POOL_PREFIX = "homelab-scratch-"
+"""With a host's name, the resource pool that exists while that host may have a scratch image."""
 MAX_DURATION_S = 24 * 3600
 NO_ROOM = 28
 """The exit code if the storage is running out of room."""
