@@ -100,7 +100,8 @@ class Owner:
         run = self.home.laptop(*words, typed="y\n" * 3)
         may_fail = words in (["trust"], ["status"])  # both report that the VM is gone
         offers_undo = "homelab undo" in run.text  # after a rebuild, the previous OS disk is only an empty one
-        if (run.exit_code and not may_fail) or offers_undo:
+        misleads = words[:1] == ["init"] and "homelab recover" not in run.out  # a run would create an empty VM
+        if (run.exit_code and not may_fail) or offers_undo or misleads:
             raise WrongTurn(f"$ homelab {' '.join(words)}\n{run.text}")
         return run.out
 

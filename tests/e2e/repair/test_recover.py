@@ -355,6 +355,9 @@ def test_store_that_proxmox_no_longer_knows_is_brought_back_for_its_archive(lab,
     lab.shell("pve2", f"vzdump 101 --storage {store}; qm stop 101; qm destroy 101; pvesm remove {store}")
     wait_five_minutes(lab)
     assert f"first brings back their storage {store}" in home("recover", "--dry-run").out
+    declined = home.typing("n\n", "recover")
+    assert (declined.exit_code, f"Brought back the storage {store}" in declined.out) == (1, True), declined.text
+    assert "homelab" not in lab.shell("pve1", "pvesh get /pools --output-format json"), "the lock has to be released"
 
     run = home("recover", name, "--yes")
 
