@@ -234,6 +234,16 @@ def test_paused_schedule_is_not_silent(lab, watched_home):
     assert SILENT not in titles(home.taken())
 
 
+def test_watcher_that_has_lost_the_quorum_is_still_reached(lab, watched_home):
+    home = watched_home()
+    lab.fault("cut-off", node="pve2")
+
+    home.tick(36, every=18)
+
+    assert SILENT not in titles(home.taken())
+    assert list_timers(lab) == ["pve2"]
+
+
 def test_run_that_waits_for_a_proxmox_task_is_not_silent(lab, watched_home):
     home = watched_home()
     home.clock.advance(23 * 60)
