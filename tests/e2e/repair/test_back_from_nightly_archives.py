@@ -24,11 +24,14 @@ def list_archives(lab):
 
 @pytest.fixture
 def backed_up(lab, quick_start):
-    """Return a function that builds a home in which one VM has a photo, and one nightly archive with it."""
+    """Return a function that builds a home in which one VM has a photo, and one nightly archive with it.
+
+    An only server would get an archive even without a photo, so its backups are off.
+    """
 
     def build(on="pve1", name=NAME):
         lab.reset("self-founded", servers=1)
-        home = quick_start(None, on)
+        home = quick_start(None, on, **({} if name == SERVER else {"VOLUME_BACKUPS_1": "off"}))
         with_photo(lab, name)
         lab.shell(name, "sync")
         pass_nights(home)
@@ -89,7 +92,7 @@ def test_schedule_replaces_a_vm_whose_photo_has_a_copy_only_after_delete_vm(lab,
     assert "pve2" not in nodes_with_running_vm(lab)
     assert f"Proxmox has a backup of {NAME}" in " ".join(message.text for message in home.taken())
 
-    home.must("run", NAME)
+    home.must("run", NAME, "--allow-data-loss", NAME)
     home.tick()
     home.must("delete-vm", NAME, "--yes", "--allow-data-loss", NAME)
     home.tick(60, every=20)
