@@ -232,6 +232,32 @@ def test_nothing_is_shut_down_if_the_move_cannot_work_or_is_not_confirmed(lab, h
     assert read_vm(lab) == before[VMID]
 
 
+def test_vm_that_cannot_be_told_apart_or_found_or_judged_is_not_moved(lab, homelab):
+    lab.shell("pve3", f"qm migrate {VMID} pve1 --online --with-local-disks --targetstorage local")
+    lab.shell("pve2", "qm stop 101; qm set 101 --lock clone")
+    before = lab.snapshot()["vms"]
+
+    assert f"that host has k3s-vm-pve1, {NAME}" in homelab("move", "pve1", "pve2", "--yes").text
+    assert "locked (clone)" in homelab("move", "k3s-vm-pve2", "pve2", "--yes").text
+    absent = homelab("move", "other", "pve2", "--yes", NODE_4="pve3", VM_NAME_4="other")
+    assert (absent.exit_code != 0, "no VM named other" in absent.text) == (True, True), absent.text
+    lab.fault("api-down", node="pve2")
+    lab.fault("ssh-refused", node="pve2")
+    assert "cannot reach Proxmox host pve2" in homelab("move", NAME, "pve2", "--yes").text
+    assert lab.snapshot()["vms"] == before
+
+
+def test_schedule_on_the_emptied_host_gets_the_new_settings_and_can_follow_the_vm(quick_start):
+    home = quick_start(None, on="pve3")
+
+    moved = home.must(*MOVE)
+
+    assert "Sent your settings to the schedule on pve3" in moved.text
+    assert [run.exit_code for run in home.tick()] == [0]
+    assert home.hints(moved.out) == [["schedule", "--on", "pve1"]]
+    home.must("schedule", "--on", "pve1", "--yes")
+
+
 def test_stop_names_the_apps_that_go_down_with_the_vm(homelab):
     assert "default/photos" in homelab("stop", NAME, "--dry-run").text
     assert "default/photos" not in homelab("stop", "k3s-vm-pve2", "--dry-run").text
