@@ -85,10 +85,10 @@ def test_volume_that_has_outgrown_its_room(lab, quick_start, screens):
     lab.fault("pod-on", node="k3s-vm-pve1", kind="local-path", pod="photos")
     pass_days(home, 2)
     home.taken()
-    lab.fault("pod-data", machine="k3s-vm-pve1", gib=80)
+    lab.fault("pod-data", machine="k3s-vm-pve1", gib=150)
     pass_days(home, 3)
 
     day = read_day(home)
 
-    assert (len(list_archives(lab, "pve1")), day.text.count("ALERT"), day.exit_code) == (2, 1, 0)
+    assert (len(list_archives(lab, "pve1")), day.text.count("ALERT"), day.exit_code) == (2, 2, 0)
     assert day.text == screens
