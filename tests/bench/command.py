@@ -24,6 +24,7 @@ from bench import (
     resize,
     runbook,
     speed,
+    startup,
     store,
     together,
     unattended,
@@ -33,6 +34,7 @@ from bench import (
 )
 
 BY_OPTION = {
+    "--startup": startup,
     "--repair": repair,
     "--resize": resize,
     "--unattended": unattended,

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from homelab.errors import HomelabError
+from homelab.runtime import lazy_imports
 
 PACKAGE_LOGGER = "homelab"
 transcript = logging.getLogger("homelab.transcript")
@@ -29,6 +30,7 @@ def mark_change(log_suffix: str = "") -> None:
 
     The `log_suffix` of the first call becomes part of the name of the log file.
     """
+    lazy_imports.load_rest()
     changes.info("change", extra={"log_suffix": log_suffix})
 
 

@@ -33,6 +33,7 @@ def system(monkeypatch):
     system.signal = system.handlers.__setitem__
     for name in ("os", "sys", "signal"):
         monkeypatch.setattr(process, name, system)
+    monkeypatch.setattr(process.lazy_imports, "enable", lambda: None)  # it would change the imports of later tests
     return system
 
 
