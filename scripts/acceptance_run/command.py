@@ -58,9 +58,7 @@ def _run(args: Namespace, clock: Clock, launch: Launch) -> int:
         finally:
             log.include(sorted(logs_dir().glob("*.log")))  # homelab's own logs end with the workspace
             if workspace.needs_cleanup:
-                left = (
-                    f"The VMs, the archive or the image in {workspace.env_file} may still exist. To delete them, run:"
-                )
+                left = f"The VMs in {workspace.env_file}, their backups or image may remain. To delete them, run:"
                 note(run_hint(left, f"{PROGRAM} --clean-up"))
 
 
@@ -104,7 +102,7 @@ def _carry_out(driver: Driver, plan: Plan) -> int:
 
 
 def _clean_up(driver: Driver) -> None:
-    proxmox.change(driver, "cleaning up", proxmox.delete_leftovers)
+    proxmox.change(driver, "cleaning up", partial(proxmox.delete_leftovers, driver.workspace))
     driver.workspace.mark_clean()
 
 

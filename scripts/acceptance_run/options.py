@@ -13,10 +13,12 @@ Test homelab on your own Proxmox host, with Ubuntu's image and the official k3s.
 
 The test creates a throwaway cluster of one server and one agent, writes to a
 volume, backs up that VM as the schedule does, deletes it and restores it. It
-then stops the VM and lets homelab rebuild it, upgrades k3s, backs up the
-cluster, deletes the server's VM, restores that backup, reads the volume through
-a service from the other node, and destroys the cluster. Each VM needs {CORES} cores,
-{MEMORY_GIB} GiB of memory, {DISK_GIB} GiB of disk and a free IPv4 address.
+repeats that with a temporary store in the VM's LVM-thin or ZFS pool, unless the
+pool has a store already. It then stops the VM and lets homelab rebuild it,
+upgrades k3s, backs up the cluster, deletes the server's VM, restores that
+backup, reads the volume through a service from the other node, and destroys the
+cluster. Each VM needs {CORES} cores, {MEMORY_GIB} GiB of memory, {DISK_GIB} GiB of disk and a free
+IPv4 address.
 
 It can run beside a cluster that you depend on. It takes only the host, the
 access, the storage, the network and the download sources from FILE, and no

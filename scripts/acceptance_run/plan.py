@@ -4,7 +4,7 @@ from argparse import Namespace
 from ipaddress import IPv4Address
 from typing import NamedTuple
 
-from acceptance_run import addresses, proxmox, releases, settings
+from acceptance_run import addresses, proxmox, releases, settings, store
 from acceptance_run.driver import Driver
 from acceptance_run.releases import Releases
 from acceptance_run.settings import CORES, DISK_GIB, MEMORY_GIB, UserSettings, Vm
@@ -72,7 +72,10 @@ def describe(plan: Plan) -> list[str]:
     """Return the lines that the user confirms."""
     block = plan.block
     size = f"{CORES} cores, {MEMORY_GIB} GiB of memory and {DISK_GIB} GiB on {block.disk_storage}"
-    backup = f"It backs up the agent to a storage of {block.name} that has room, and deletes that archive at the end."
+    backup = (
+        f"It backs up the agent to a storage of {block.name} that has room. If {block.disk_storage} can hold a store "
+        f"for backups and has none, it also adds a sparse one of {store.SIZE_GIB} GiB. It removes both again."
+    )
     return [
         f"This test creates two VMs on {block.name}, each with {size}:",
         *(f"  {vm.name:24}  vmid={vm.vmid}  {block.bridges[0]}  {vm.ip_config}" for vm in (plan.server, plan.agent)),

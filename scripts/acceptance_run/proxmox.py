@@ -4,7 +4,10 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from pathlib import PurePosixPath
 
+from acceptance_run import store
 from acceptance_run.driver import Driver, Result
+from acceptance_run.result import Skipped
+from acceptance_run.workspace import Workspace
 from homelab import config
 from homelab.clients.proxmox import backups, nightly_unit
 from homelab.context import Context, opened
@@ -43,7 +46,11 @@ def change(driver: Driver, title: str, work: Callable[[Context], Result]) -> Res
 
     def connect_and_work() -> Result:
         with connect(driver, title, is_dry_run=False) as context:
-            return work(context)
+            try:
+                return work(context)
+            except Skipped as error:  # the context would report an exception that it does not know as a bug
+                skipped = error
+        raise skipped
 
     return driver.when_unlocked(connect_and_work)
 
@@ -90,8 +97,8 @@ def would_destroy_more(context: Context) -> bool:
     return has_other_vms or not all(_is_own_image(context, file) for file in inventory.files)
 
 
-def delete_leftovers(context: Context) -> None:
-    """Delete the test's VMs, archive and image, in whatever state they are, and its lock. Raises Failed."""
+def delete_leftovers(workspace: Workspace, context: Context) -> None:
+    """Delete the test's VMs, archives, store and image, in whatever state they are, and its lock. Raises Failed."""
     context.cluster_lock.note_pools(context.pve.resources().pools)
     finish_earlier_writes(context)
     if context.journal.list_unanswered_writes():
@@ -101,6 +108,7 @@ def delete_leftovers(context: Context) -> None:
         _delete_vm_backup(context, host)
     for vm in find_vms(context).values():
         delete_vm(context, vm)
+    store.remove(context, workspace)
     storages = storage_files.list_usable_storages(context, host)
     for file in [storages] if isinstance(storages, Problem) else storage_files.find_files(context, {host: storages}):
         if isinstance(file, Problem):

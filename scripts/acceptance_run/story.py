@@ -31,8 +31,9 @@ class Story:
         return [
             ("Create a cluster", self._create),
             ("Write to a volume", self._workload.write),
-            ("Back up its VM", self._back_up_vm),
+            ("Back up its VM", partial(self._unless_declined, self._vm_backup.save)),
             ("Delete and restore its VM", self._vm_backup.restore),
+            ("Repeat both with a store", partial(self._unless_declined, self._vm_backup.try_store)),
             ("Stop and rebuild its VM", self._rebuild),
             ("Upgrade k3s", self._upgrade),
             ("Back up the cluster", partial(self._driver.run, "backup")),
@@ -59,10 +60,10 @@ class Story:
         self.versions["OS"] = self._require_release(releases.first)
         self.versions["k3s"] = releases.first
 
-    def _back_up_vm(self) -> None:
+    def _unless_declined(self, back_up: Callable[[], None]) -> None:
         if not self._plan.has_vm_backup:
             raise Skipped("--no-vm-backup was given")
-        self._vm_backup.save()
+        back_up()
 
     def _rebuild(self) -> None:
         def stop(context: Context) -> str:

@@ -42,6 +42,11 @@ class Workspace(NamedTuple):
     def _marker(self) -> Path:
         return self.path / "started"
 
+    @property
+    def store_marker(self) -> Path:
+        """It exists while the pool's store, if there is one, is the test's."""
+        return self.path / "store"
+
     def mark_started(self) -> None:
         """Record that Proxmox is about to be changed."""
         private_files.write_atomically(self._marker, "")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from support import library
 from support.scenarios.acceptance import Acceptance
 from support.scenarios.world import address, asked, trusting
 
@@ -19,6 +20,8 @@ USERS_FILES = {
     ".local/state/homelab/trust/known_hosts": "",
 }
 USERS_IMAGE = "/var/lib/vz/import/noble-server-cloudimg-amd64-0123456789ab.qcow2"
+STORE = "homelab-local-lvm-pve1"
+STORE_PATH = f"/mnt/pve/{STORE}"
 
 
 @pytest.fixture
@@ -52,6 +55,13 @@ def list_dumps(lab, host="pve1"):
     return lab.shell(host, "ls /var/lib/vz/dump").split()
 
 
+def list_stores(lab, host="pve1"):
+    """Return the storage entries, volumes and mount units of stores."""
+    volumes = lab.look(lambda state: [volume.name for volume in state.nodes[host].own_files.stores.values()])
+    lines = lab.shell(host, "cat /etc/pve/storage.cfg; ls /etc/systemd/system || true").splitlines()
+    return [*volumes, *(line for line in lines if "homelab" in line)]
+
+
 def list_steps(run):
     return dict(re.findall(r"(?m)^(\S.*?)  +(ok|skipped|FAILED|interrupted) ", str(run.out)))
 
@@ -78,12 +88,13 @@ def test_whole_story_passes_and_leaves_the_users_cluster_alone(lab, acceptance):
     run = acceptance("--env", env, "--host", "pve2", "--yes", VM_NAME_2="k3s-vm-pve2", K3S_EXISTING_NODE_IP="nowhere")
 
     assert run.exit_code == 0, run.text
-    assert list(list_steps(run).values()) == ["ok"] * 13
+    assert list(list_steps(run).values()) == ["ok"] * 14
     assert re.search(r"(?s)homelab +\d.*Proxmox +9.*OS +Ubuntu.*Passed in", str(run.out))
     assert "v1.36.2+k3s1, upgraded to v1.36.3+k3s1" in run.out
     assert_can_be_pasted(lab, run)
     assert read_everything(acceptance) == before
-    assert list_dumps(lab, "pve2") == []
+    assert list_dumps(lab, "pve2") == list_stores(lab, "pve2") == []
+    assert any("qmrestore homelab-local-zfs-pve2:" in write.what for write in lab.writes)
     written_vmids = set(re.findall(r"/qemu/(\d+)", " ".join(write.what for write in lab.writes[writes_before:])))
     assert written_vmids == set(re.findall(r"vmid=(\d+)", str(run.err))) and "102" not in written_vmids
     assert "Waiting for another run of homelab to end." in run.err
@@ -102,6 +113,7 @@ def test_steps_that_cannot_be_tried_are_skipped_and_the_image_of_missing_vms_is_
     assert [step for step, status in list_steps(run).items() if status != "ok"] == [
         "Back up its VM",
         "Delete and restore its VM",
+        "Repeat both with a store",
         "Upgrade k3s",
         "Destroy the cluster",
     ]
@@ -167,6 +179,62 @@ def test_damaged_archive_fails_the_restore_and_leaves_nothing_behind(lab, accept
     assert list(list_steps(run).items())[-2:] == [("Delete and restore its VM", "FAILED"), ("Clean up", "ok")], run.text
     assert read_everything(acceptance) == before
     assert list_dumps(lab) == []
+
+
+def test_store_that_shares_nothing_fails_and_stays_only_for_a_file_of_somebody_else(lab, acceptance):
+    env = write_env(acceptance)
+    before = read_everything(acceptance)
+
+    def stop_sharing(arrival):
+        if "systemd-run" in asked(arrival) and STORE_PATH in asked(arrival):
+            library.change_store(lab, "pve1", shares_blocks=False)
+            lab.look(lambda state: state.nodes["pve1"].files.provide(f"{STORE_PATH}/dump/other.vma.zst", b"a backup"))
+
+    lab.on_request(stop_sharing)
+
+    run = acceptance("--env", env, "--yes")
+
+    assert list(list_steps(run).items())[-2:] == [("Repeat both with a store", "FAILED"), ("Clean up", "ok")], run.text
+    assert "do not share their blocks" in run.err
+    assert lab.shell("pve1", f"ls {STORE_PATH}/dump").split() == ["other.vma.zst"]
+    assert "it holds other files now" in run.err
+    assert read_everything(acceptance)["vms"] == before["vms"]
+
+
+@pytest.mark.parametrize("has_entry", [True, False])
+def test_store_of_the_user_is_neither_used_nor_removed(lab, acceptance, has_entry):
+    lab.shell("pve1", f"bash -c script make_store.sh create lvmthin pve/data 200000 {STORE} {STORE_PATH} pve1")
+    if not has_entry:
+        lab.shell("pve1", f"pvesm remove {STORE}")
+    stores_before = list_stores(lab)
+    env = write_env(acceptance)
+    failing_start = {"do": "error", "method": "POST", "path": "/nodes/pve1/qemu/*/status/start"}
+    acceptance.after[""] = lambda: lab.fault("on", **failing_start)  # this ends the test after the store's step
+
+    run = acceptance("--env", env, "--yes")
+
+    assert "skipped the pool has a store already" in " ".join(run.out.split()), run.text
+    assert list_steps(run)["Clean up"] == "ok"
+    assert list_stores(lab) == stores_before
+    assert [write.what for write in lab.writes if STORE in write.what] == []
+
+
+def test_termination_during_a_backup_into_the_store_leaves_nothing_behind(lab, acceptance):
+    env = write_env(acceptance)
+    before = read_everything(acceptance)
+    signals = [signal.SIGTERM]
+
+    def terminate(arrival):
+        if signals and "systemd-run" in asked(arrival) and STORE_PATH in asked(arrival):
+            os.kill(os.getpid(), signals.pop())
+
+    lab.on_request(terminate)
+
+    run = acceptance("--env", env, "--yes")
+
+    assert list(list_steps(run).items())[-2:] == [("Repeat both with a store", "interrupted"), ("Clean up", "ok")]
+    assert read_everything(acceptance) == before
+    assert list_stores(lab) == []
 
 
 def test_failed_step_is_named_and_a_later_run_finishes_a_failed_cleanup(lab, acceptance):

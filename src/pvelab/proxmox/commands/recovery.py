@@ -34,8 +34,14 @@ async def mv(world: World, node: Node, process: Process) -> int:
 async def zfs(world: World, node: Node, process: Process) -> int:
     """List the snapshots that replication has left on this target. Source: ReplicationState.pm.
 
-    Given a store's volume, list its snapshots instead. `zfs list -H -o name -d 1 DATASET` lists its store.
+    Given a store's volume, list its snapshots instead. `zfs list -H -o name -d 1 DATASET` lists its store,
+    and `zfs destroy -r VOLUME` erases one.
     """
+    if process.argv[1:-1] == ["destroy", "-r"]:
+        if stores.erase(node, process.argv[-1]):
+            return 0
+        process.print_error(f"cannot destroy '{process.argv[-1]}': dataset is busy")
+        return 1
     if process.argv[1:-1] == ["list", "-H", "-o", "name", "-d", "1"]:
         for name in (process.argv[-1], *stores.list_volumes(node, process.argv[-1])):
             process.print(name)
