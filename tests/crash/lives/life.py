@@ -18,6 +18,8 @@ from crash.lives.steps import DAY_S, HOSTS, INTERVAL_S, SCHEDULE_HOST, SCHEDULED
 from crash.processes import KILLED
 from crash.soundness import unsound_members
 from pvelab.lab import HOURLY_JOB, SeedFailed, dotenv_text
+from support.quick_start import is_host_up
+from support.watchers import read_uptimes
 
 ALERT_RUNS = 9
 REPAIR_RUNS = 12
@@ -284,10 +286,11 @@ class Life:
             return
         settings = self.home.read_scheduled_settings()
         others = [name for name in HOSTS if name != SCHEDULE_HOST and name in settings.values()]
-        hosts = self.lab.look(lambda world: world.nodes)
-        if not (others and hosts[others[0]].is_up and hosts[others[0]].booted_at + INTERVAL_S < self._watched_at):
+        if not (others and is_host_up(self.lab, others[0])):
             return
-        if self.stage.arena.clock.now() - hosts[SCHEDULE_HOST].down_since < WATCHER_WAIT_S:
+        booted_at, _ = read_uptimes(self.lab, others[0])
+        _, died_at = read_uptimes(self.lab, SCHEDULE_HOST)
+        if self._watched_at <= booted_at + INTERVAL_S or self.stage.arena.clock.now() - died_at < WATCHER_WAIT_S:
             return
 
         self.stage.events["judged dead schedule"] += 1

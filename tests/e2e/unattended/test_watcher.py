@@ -1,14 +1,11 @@
 """Another host alerts the owner when the schedule falls silent, and only then."""
 
-import email
-import email.policy
-
 import pytest
 
-from pvelab.proxmox.commands.alarms import MAILBOX
 from support.ntfy import serving_ntfy
 from support.quick_start import DAY, HOUR
 from support.scenarios.world import NAME
+from support.watchers import list_leftovers, list_timers, read_mail_titles
 
 SILENT = "Self-repair has fallen silent: needs attention"
 BACK = "Self-repair is back: update"
@@ -31,23 +28,6 @@ def watched_home(quick_start):
 
 def titles(messages):
     return [message.title.partition("] ")[2] for message in messages]
-
-
-def list_timers(lab):
-    """Return the hosts on which an alarm is waiting."""
-    return lab.look(lambda world: [name for name, node in world.nodes.items() if any("alarm" in x for x in node.units)])
-
-
-def list_leftovers(lab):
-    """Return the folders of alarms on all hosts."""
-    names = lab.look(lambda world: [name for node in world.nodes.values() for name in node.files.names("/run")])
-    return [name for name in names if name.endswith("-alarm")]
-
-
-def read_mail_titles(lab, host):
-    texts = lab.shell(host, f"cat {MAILBOX} || true").split("From lab\n")[1:]
-    mails = [email.message_from_string(text, policy=email.policy.default) for text in texts]
-    return [mail["Subject"].partition("] ")[2] for mail in mails]
 
 
 def test_each_death_of_the_schedules_host_gets_one_alert_and_one_all_clear(lab, watched_home):

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from homelab.state.files import UNREADABLE, read_json, write_json
+from homelab.state.files import UNREADABLE, read_json, read_text_or_empty, write_json
 
 ENV_FILE = "homelab.env"
 KEY_FILE = "key"
@@ -51,6 +51,12 @@ def get_trial_suffix() -> str:
     A newly installed version has its own copies of these files until the launcher accepts it.
     """
     return os.environ.get("HOMELAB_SCHEDULE_SUFFIX", "")
+
+
+def read_ca_bundle() -> str:
+    """Return the owner's CA bundle, which the launcher names in REQUESTS_CA_BUNDLE, or "" if there is none."""
+    path = os.environ.get("REQUESTS_CA_BUNDLE")
+    return read_text_or_empty(Path(path)) if path else ""
 
 
 def format_receipt(receipt: Receipt) -> dict[str, object]:
