@@ -8,7 +8,9 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import TaskFailed, TimedOut
 from homelab.model import ImageOnNode, VolumeRow
 from homelab.model.settings import VmOption
-from homelab.vm_manager.provision import VmidPool, create_vm, protect_earlier_backups
+from homelab.vm_manager.predecessor import protect_earlier_backups
+from homelab.vm_manager.provision import create_vm
+from homelab.vm_manager.vmids import VmidPool
 from unit.builders import SPEC, STOPPED, STORAGE, vm
 from unit.contexts import context
 from unit.vm_manager.one_vm import OneVm
