@@ -1,7 +1,6 @@
 """What `upgrade` decides before it changes a node."""
 
-from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import DEFAULT
 
 import pytest
 
@@ -10,13 +9,13 @@ from homelab.errors import NodeFailed
 from homelab.k3s_manager.backup import safety
 from homelab.k3s_manager.service.download import ReleaseDownloader
 from homelab.k3s_manager.service.transaction import Transaction
-from homelab.model import Facts
+from homelab.model import Resources
 from homelab.model.change import Change, Impact
-from homelab.operations import runner, upgrade
+from homelab.operations import upgrade
 from homelab.state import journal
 from homelab.state.records import pod_probes
 from homelab.state.records.upgrade_progress import find_last_upgrade, record_upgrade_start
-from homelab.vm_manager import resumption
+from support.changes import replace
 from unit.k3s_machines import OLD, PATCH, Cluster
 from unit.reported import FAILED, HEALTHY, plan
 
@@ -24,19 +23,19 @@ FUTURE = "v1.98.1+k3s1"
 AFTER_FUTURE = "v1.99.1+k3s1"
 
 
-def check_without_vms(_context, k3s):
-    return SimpleNamespace(observe=lambda: Facts((), k3s.observe()))
+class ClusterWithoutVms(Cluster):
+    def open_context(self, state_dir, **changes):
+        context = super().open_context(state_dir, **changes)
+        context.pve.resources.return_value = Resources(guests=())
+        return replace(context, config=replace(context.config, nodes=()))
 
 
 @pytest.fixture
-def cluster(monkeypatch):
+def cluster(mocker):
     """A cluster without VMs, whose releases need no download."""
-    for module in (upgrade, runner, resumption):
-        monkeypatch.setattr(module, "VMHealthChecker", check_without_vms)
-    monkeypatch.setattr(ReleaseDownloader, "newest", lambda _: {"v1.34": OLD, "v1.98": FUTURE, "v1.99": AFTER_FUTURE})
-    monkeypatch.setattr(ReleaseDownloader, "check", Mock())
-    monkeypatch.setattr(ReleaseDownloader, "bring", Mock())
-    return Cluster()
+    downloader = mocker.patch.multiple(ReleaseDownloader, autospec=True, newest=DEFAULT, check=DEFAULT, bring=DEFAULT)
+    downloader["newest"].return_value = {"v1.34": OLD, "v1.98": FUTURE, "v1.99": AFTER_FUTURE}
+    return ClusterWithoutVms()
 
 
 def test_upgrade_without_a_cluster_names_the_missing_key(cluster, tmp_path):
@@ -65,7 +64,7 @@ def test_release_that_is_newer_than_the_table_of_removals_gets_a_warning(cluster
     assert any("not checked for settings that Kubernetes v1.99 removed" in one for one in context.report.warnings)
 
 
-def test_no_release_is_installed_if_the_corrected_flags_cannot_be_applied(cluster, tmp_path, monkeypatch):
+def test_no_release_is_installed_if_the_corrected_flags_cannot_be_applied(cluster, tmp_path, mocker):
     context = cluster.open_context(tmp_path)
     record_upgrade_start(context.journal, tmp_path / "backup.tar", PATCH, {"server": OLD, "agent": OLD})
     correction = Change("K3S_SERVER_ARGS", "k3s flags", "--old", "--new", Impact.K3S_RESTART)
@@ -74,10 +73,12 @@ def test_no_release_is_installed_if_the_corrected_flags_cannot_be_applied(cluste
         context.report.add([FAILED])
         return False
 
-    monkeypatch.setattr(ChangeManager, "check", lambda *_: plan(HEALTHY._replace(changes=(correction,))))
-    monkeypatch.setattr(ChangeManager, "apply", fail)
-    monkeypatch.setattr(safety, "take_safety_backup", Mock(return_value=tmp_path / "backup.tar"))
-    monkeypatch.setattr(Transaction, "install_release", install := Mock())
+    mocker.patch.object(
+        ChangeManager, "check", autospec=True, return_value=plan(HEALTHY._replace(changes=(correction,)))
+    )
+    mocker.patch.object(ChangeManager, "apply", autospec=True, side_effect=fail)
+    mocker.patch.object(safety, "take_safety_backup", autospec=True, return_value=tmp_path / "backup.tar")
+    install = mocker.patch.object(Transaction, "install_release", autospec=True)
 
     assert upgrade.upgrade_cluster(context, PATCH, assume_yes=True) == 1
     assert FAILED in context.result.outcomes
