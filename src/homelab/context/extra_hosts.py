@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.discovery import DiscoveredNodes, NodeFinder
+from homelab.clients.proxmox.dry_run import DryRunProxmox
 from homelab.clients.proxmox.vm_locks import LockWait
 from homelab.context.lifecycle import Context, open_trust_store
 from homelab.context.prompts import Prompter
@@ -21,7 +22,8 @@ def connect_extra_hosts(context: Context, names: Collection[str]) -> Context:
     trust = TrustManager(open_trust_store(report), prompter, context.is_dry_run)
     known = DiscoveredNodes(context.config, context.pve.links, context.cluster, context.unreached, context.silent)
     found = NodeFinder(context.via, context.shells, report.fallback, clock, trust).add_members(known, names)
-    pve = Proxmox(found.links, clock, context.cluster_lock, LockWait(context.clock, report.note))
+    client_type = DryRunProxmox if context.is_dry_run else Proxmox
+    pve = client_type(found.links, clock, context.cluster_lock, LockWait(context.clock, report.note))
     pve.listed_vms = context.pve.listed_vms
     pve.abandoned = context.pve.abandoned
     return replace(context, pve=pve, unreached=found.problems, silent=found.silent)

@@ -3,8 +3,9 @@
 from collections.abc import Iterable, Sequence
 from ipaddress import IPv6Address
 
+from homelab.clients.proxmox.interfaces import VIRTUAL_IP_LABEL, is_link_local
 from homelab.clients.proxmox.parsers import AgentInterface
-from homelab.clients.proxmox.queries import VIRTUAL_IP_LABEL, ProxmoxQueries, is_link_local
+from homelab.clients.proxmox.queries import ProxmoxQueries
 from homelab.errors import or_none
 from homelab.model import VmConfig, parse_property_string
 from homelab.planning.specification import vm_spec

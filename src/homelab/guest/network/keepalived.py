@@ -8,7 +8,7 @@ import json
 from ipaddress import IPv4Address, IPv4Interface
 from typing import NamedTuple
 
-from homelab.clients.proxmox.queries import LIST_INTERFACES, VIRTUAL_IP_LABEL
+from homelab.clients.proxmox.interfaces import LIST_INTERFACES, VIRTUAL_IP_LABEL
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, get_text, put_private_file, put_short_files
 from homelab.clients.ssh.shell import Shell

@@ -2,7 +2,7 @@
 
 import re
 
-from homelab.clients.proxmox.queries import LIST_INTERFACES, parse_interfaces
+from homelab.clients.proxmox.interfaces import LIST_INTERFACES, parse_interfaces
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.files import SudoRunner, get_text, replace_text
 from homelab.clients.ssh.shell import Shell

@@ -1,7 +1,7 @@
 """Decides whether a new VM may take the name of an existing Node. Only Nodes of deleted local VMs qualify."""
 
 from homelab.clients.proxmox.client import Proxmox
-from homelab.clients.proxmox.queries import OfflineVms, identify_vm
+from homelab.clients.proxmox.vm_identity import OfflineVms, identify_vm
 from homelab.context import Context
 from homelab.errors import Failed, NodeFailed, Problem, join_hints, run_hint
 from homelab.model import K3sFacts, K3sNode, NodeFacts, NodePlan, VmFacts

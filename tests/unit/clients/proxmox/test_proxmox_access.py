@@ -8,7 +8,7 @@ import pytest
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.proxmox.connection import NodeConnection
-from homelab.clients.proxmox.queries import PERMISSIONS_CACHE_S
+from homelab.clients.proxmox.queries.permissions import PERMISSIONS_CACHE_S
 from homelab.clients.write_lock import NoLock
 from homelab.errors import Misunderstood, Refused
 from homelab.model import TagRules

@@ -2,8 +2,8 @@
 
 import pytest
 
+from homelab.clients.proxmox.interfaces import parse_interfaces
 from homelab.clients.proxmox.parsers import AgentInterface
-from homelab.clients.proxmox.queries import parse_interfaces
 from homelab.guest.access.address import find_other_address, find_routable_address, link_local_address
 from unit.builders import vm
 

@@ -13,8 +13,8 @@ from unittest.mock import Mock
 
 import pytest
 
+from homelab.clients.proxmox.interfaces import parse_interfaces
 from homelab.clients.proxmox.parsers import AgentInterface
-from homelab.clients.proxmox.queries import parse_interfaces
 from homelab.errors import Misunderstood, NodeFailed
 from homelab.guest.access.address import find_routable_address
 from homelab.guest.access.login import MountedShell
