@@ -28,8 +28,10 @@ def list_all_archives(lab):
 
 
 def list_spans(lab):
-    tasks = lab.look(lambda state: [task for task in state.tasks.values() if task.type == "vzdump"])
-    return sorted((task.starttime, task.endtime) for task in tasks)
+    """Return the start and the end of each backup on any host."""
+    query = "pvesh get /nodes/{}/tasks --typefilter vzdump --source all --output-format json"
+    tasks = [task for host in HOSTS for task in json.loads(lab.shell(host, query.format(host)))]
+    return sorted((task["starttime"], task.get("endtime", 0)) for task in tasks)
 
 
 def when_waiting(clock, lab, action):

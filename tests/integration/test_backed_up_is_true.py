@@ -11,11 +11,13 @@ from typing import NamedTuple
 
 import pytest
 
+from e2e.conftest import direct_requests, no_names  # noqa: F401
 from pvelab.lab import GIB, LOCAL, Lab, LabSpec, StorageSpec
 from pvelab.proxmox.rules import storages
 from pvelab.proxmox.rules.backups import Archive
 from pvelab.spec import DEFAULT_NODES, LOCAL_LVM
 from support.clock import SteppingClock
+from support.quick_start import QuickStart
 from support.scenarios import app_volumes, world
 from support.scenarios.nights import begin_night
 
@@ -64,6 +66,14 @@ def lab(layout, shared_clock, tmp_path):
     nodes = tuple(replace(node, **same) for node in DEFAULT_NODES[: layout.host_count])
     with Lab(LabSpec(nodes=nodes), folder=tmp_path / "lab", clock=shared_clock) as started:
         yield started
+
+
+@pytest.fixture
+def home(lab, shared_clock, tmp_path, monkeypatch):
+    with QuickStart(lab, shared_clock, tmp_path, patch=monkeypatch) as quick_start:
+        lab.reset("bare")
+        quick_start.create()
+        yield quick_start
 
 
 def add_app(lab, kind, host):
@@ -143,8 +153,7 @@ def has_file(archive, path):
     return any(files and files.is_file(path) for files in systems)
 
 
-def test_data_is_either_in_an_archive_that_survives_what_status_says_or_named_as_not_covered(lab, quick_start, layout):
-    home = quick_start("bare")
+def test_data_is_either_in_an_archive_that_survives_what_status_says_or_named_as_not_covered(lab, home, layout):
     share_host = add_share(lab, layout)
     apps = [(kind, host, *add_app(lab, kind, host)) for kind, host in layout.apps]
     home.clock.advance(60)
