@@ -22,7 +22,7 @@ from crash.arena import Arena
 from crash.disasters import check_schedule
 from crash.only_host import PROCEDURE
 from crash.owner import Owner, Step, WrongTurn
-from crash.pools import leave_free, list_full_pools
+from crash.pools import list_full_pools
 from pvelab.lab import GIB, LOCAL, LOCAL_LVM, Lab, LabSpec, NodeSpec, StorageSpec
 from support.direct import send_requests_directly
 from support.homes import sparing_folder
@@ -136,7 +136,7 @@ def play(row: Row, stopwatch: Stopwatch | None = None) -> Result:
             _add_library(lab, victim.name, names)
         lost_at = _live(home, names)
         if row.home == "library-90-crowded":
-            leave_free(lab, "pve1", LOCAL_LVM.name, LIBRARY_GIB * GIB)
+            lab.fault("storage-full", node="pve1", storage=LOCAL_LVM.name, left_gib=LIBRARY_GIB)
 
         owner = Owner(home, stopwatch=stopwatch)
         try:
@@ -200,10 +200,9 @@ def _build_home(arena: Arena, name: str) -> Iterator[QuickStart]:
 
 
 def _add_library(lab: Lab, victim: str, names: list[str]) -> None:
-    """Give the disks a realistic weight. Copies are made fast, because each step of simulated time costs real time."""
+    """Give the disks a realistic weight."""
     for name in names:
         lab.fault("pod-data", machine=name, gib=SYSTEM_GIB + (LIBRARY_GIB if name == victim else 0))
-    lab.look(lambda state: setattr(state.timings, "import_bytes_per_s", 10 * GIB))
 
 
 def _live(home: QuickStart, names: list[str]) -> int:

@@ -14,8 +14,6 @@ from dotenv import dotenv_values
 
 from pvelab.demo.stage import Stage, show
 from pvelab.demo.volume import CONTENT, NAME, write_file
-from pvelab.proxmox.rules.status import STATISTICS_KEPT_S
-from pvelab.proxmox.state import World
 
 AGENT_NODE = "pve3"
 SERVER_NODES = ("pve1", "pve2")
@@ -250,18 +248,13 @@ def _dead_host(stage: Stage) -> None:
     stage.lab.fault("node-down", node="pve3")
     stage.wait_until(lambda: not stage.members()["k3s-vm-pve3"], "k3s reports k3s-vm-pve3 as NotReady")
     stage.narrate("A host may only be rebooting, so it counts as dead after five minutes. The demo skips them.")
-    stage.lab.look(_age_outage)
+    stage.lab.fault("down-for-long", node="pve3")
 
     stage.narrate("recover shows what it has found and where the VM will go, and asks. --yes skips the question.")
     stage.homelab("recover", "pve3", "--yes", says=["Proxmox has a backup of k3s-vm-pve3", "Recovered k3s-vm-pve3"])
     stage.check(stage.lab.shell("k3s-vm-pve3", f"cat {path}").strip() == CONTENT, "the file is back")
     stage.check(list(stage.cluster()["members"].values()) == ["voter"] * 3, "etcd has three voting members again")
     _are_ready(stage, ["pve1", "pve2", "pve3"])
-
-
-def _age_outage(world: World) -> None:
-    """Let Proxmox forget the statistics of pve3, as it does once that host has been down for a while."""
-    world.nodes["pve3"].down_since -= STATISTICS_KEPT_S
 
 
 @scenario("lost-files", seed="self-founded")

@@ -14,7 +14,7 @@ from support.scenarios.new_computer import forget_everything
 from support.scenarios.one_disk import PHOTO, with_photo
 from support.scenarios.saved_home import SavedHome
 from support.scenarios.workload_data import mount_in_pod, states, write_state
-from support.scenarios.world import ALL_MEMBERS, all_ready, k3s, ready_members, uuid_of, voters
+from support.scenarios.world import ALL_MEMBERS, all_ready, k3s, ready_members, until_not_ready, uuid_of, voters
 
 pytestmark = with_sparse_polling
 
@@ -339,7 +339,8 @@ def test_first_server_under_proxmox_ha_comes_back_with_a_host_path_of_its_os_dis
     lab.shell("pve1", "pvesm add nfs nas --server nas --export /backups --content backup; vzdump 100 --storage nas")
     lab.shell("pve1", "ha-manager add vm:100 --state ignored")
     lab.fault("node-down", node="pve1")
-    wait_five_minutes(lab)
+    until_not_ready(lab, first)
+    lab.fault("down-for-long", node="pve1")
 
     run = home("recover", first, "--yes")
 

@@ -39,8 +39,10 @@ def _list_strays(context: Context, vm: VmFacts, storage: StorageUsage) -> list[s
         listed = {drive.volume for drive in vm.config.drives}
         return [volume for volume in volumes if volume not in listed]
 
-    is_replica = volumes and storage.kind == "zfspool" and or_none(lambda: pve.replication_jobs("", vm.vmid))
-    return [] if is_replica else volumes
+    if not volumes or storage.kind != "zfspool":
+        return volumes
+    jobs = or_none(lambda: pve.replication_jobs("", vm.vmid))
+    return [] if jobs else volumes  # a replication job keeps its replica there
 
 
 def _describe(vm: VmFacts, storage: StorageUsage, volumes: Sequence[str]) -> Problem:
