@@ -10,8 +10,9 @@ from pvelab.shell.files import Entry
 
 CHANGED_BYTES_PER_S = 0.3 * (1 << 30) / 86_400
 """How much of its disks each VM is taken to overwrite. The emulator does not know which blocks it has written."""
+COMMIT_S = 30
 DISCARD_S = 6
-"""How long the blocks of a deleted file take to return to the pool."""
+"""The blocks of a deleted file return to the pool this long after XFS has committed its log, which `sync` forces."""
 
 
 def pad(size_bytes: int) -> int:
