@@ -33,3 +33,7 @@ def test_move_that_would_be_refused_is_not_advised_and_a_further_vm_needs_a_yes(
 
     home.must("init", typed="yes\n\n")
     assert home.settings["NODE_4"] == "pve3"
+
+    home.env.write_text(text)
+    lab.fault("node-down", node="pve3")
+    assert "share a host" not in home.laptop("init", "--yes").text

@@ -210,6 +210,7 @@ def test_vm_that_was_migrated_in_proxmox_keeps_running_and_only_env_is_updated(l
 
     assert moved.exit_code == 0, moved.text
     assert dotenv_values(settings)["NODE_3"] == "pve1"
+    assert "is already on pve1" in run("move", NAME, "pve1").text
     assert lab.shell(NAME, "cat /proc/sys/kernel/random/boot_id") == boot_id
 
 
