@@ -54,10 +54,13 @@ blockdev() { read -r size _ <"$2" && echo $((size << 20)); }
 udevadm() { test -e "${*: -1}"; }
 findmnt() { echo "$(<mounted)"; }
 xfs_growfs() { step grow-xfs && read -r size _ <"$(<mounted)" && echo "$size" >xfs-size; }
+timeout() { shift && "$@"; }
+fstrim() { step trim; }
 flock() { test "$FAILING" != lock; }
 
 systemd-escape() { echo "store.${2#--suffix=}"; }
 systemctl() {
+    if test "$1" = is-enabled; then test -e enabled && return || return 1; fi
     step "$1" || return
     case $1 in
         enable) : >enabled ;;
@@ -148,7 +151,7 @@ def test_second_run_changes_nothing(used_host):
 
     assert used_host.run().returncode == 0
     assert used_host.read_state() == before
-    assert "daemon-reload" not in used_host.steps
+    assert "enable" not in used_host.steps  # it would reload systemd every night
 
 
 def test_run_that_is_killed_at_any_step_is_completed_by_the_next(host, tmp_path):
@@ -256,6 +259,12 @@ def test_failed_step_is_one_line_and_leaves_no_finished_volume(host, failing, pr
 
     assert (result.returncode, result.stderr) == (1, f"{program} has failed: It is broken.\n")
     assert not host.volume.exists()
+
+
+def test_pool_that_cannot_trim_still_gets_a_store(host):
+    result = host.run(failing="trim")
+
+    assert (result.returncode, result.stderr, host.steps[-1]) == (0, "", "trim")
 
 
 def test_other_file_system_at_the_path_is_left_alone(used_host):
