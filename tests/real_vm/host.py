@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import time
 from contextlib import suppress
-from importlib import resources
 from pathlib import Path
 
 from pvelab.shell.command_line import Result
@@ -16,6 +15,7 @@ from real_vm.control import Control
 
 TESTS = Path(__file__).parents[1]
 BOOT_TIMEOUT_S = 900
+KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 loglevel=5 mitigations=off"
 FILES = {
     "etc/fstab": "/dev/vda / ext4 defaults 0 0\n",
     "etc/pve/storage.cfg": "dir: local\n\tpath /var/lib/vz\n",
@@ -33,10 +33,6 @@ esac
 sync /etc/pve/storage.cfg
 """
 """Like the real one, it refuses a folder that is not mounted. Source: PVE/API2/Storage/Config.pm."""
-
-
-def read_program(name: str) -> str:
-    return resources.files("homelab.clients.proxmox").joinpath(name).read_text()
 
 
 class Host:
@@ -86,6 +82,7 @@ class Host:
         for name, text in FILES.items():
             (self._system / name).parent.mkdir(exist_ok=True)
             (self._system / name).write_text(text)
+            (self._system / name).chmod(0o644)
         pvesm = self._system / "usr/sbin/pvesm"
         pvesm.write_text(PVESM)
         pvesm.chmod(0o755)
@@ -101,7 +98,7 @@ class Host:
         (kernel,) = self._system.glob("boot/vmlinuz-*")
         (initrd,) = self._system.glob("boot/initrd.img-*")
         words = ["qemu-system-x86_64", "-nodefaults", "-no-reboot", "-display", "none", "-accel", "tcg", "-m", "2048"]
-        words += ["-kernel", str(kernel), "-initrd", str(initrd), "-append", "root=/dev/vda rw console=ttyS0"]
+        words += ["-kernel", str(kernel), "-initrd", str(initrd), "-append", KERNEL_OPTIONS]
         words += ["-chardev", "file,id=console,path=console.log,append=on", "-serial", "chardev:console"]
         words += ["-netdev", "user,id=net0,restrict=on,hostfwd=tcp:127.0.0.1:7000-10.0.2.15:7000"]
         words += ["-device", "virtio-net-pci,netdev=net0,romfile=", "-device", "virtio-rng-pci"]

@@ -10,51 +10,44 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
+from homelab.clients.proxmox import backup_store, nightly_unit
+from homelab.model import MIB, StorageState
 from pvelab.shell.command_line import Result
 from real.container import call
-from real_vm.host import Host, read_program
+from real_vm.host import Host
 
-MIB = 1 << 20
 DISK_MIB = 128
 SETTLE_TIMEOUT_S = 120
 
 
-@dataclass(frozen=True)
 class Store:
-    host: Host
-    kind: str
-    pool: str
-    volume: str
-    device: str
+    """A store on the host, which is handled with the commands that homelab sends and prints."""
 
-    @property
-    def name(self) -> str:
-        return f"homelab-{self.kind}-pve1"
+    def __init__(self, host: Host, kind: str, settings: dict[str, str]) -> None:
+        pool = StorageState(
+            kind, kind, frozenset(), is_active=True, is_enabled=True, is_shared=False, free_bytes=0, host="pve1"
+        )
+        self.host, self.kind, self.model = host, kind, backup_store.Store(pool, settings)
+        self.name, self.path, self.volume = self.model.name, self.model.path, self.model.volume
+        self.device = f"/dev/zvol/{self.volume}" if self.model.is_zfs else f"/dev/{self.volume}"
 
-    @property
-    def path(self) -> str:
-        return f"/mnt/pve/{self.name}"
+    def create(self, size_mib: int = 1000) -> Result:
+        return self.host.try_line(shlex.join(backup_store.format_creation(self.model, size_mib * MIB)))
 
-    @property
-    def unit(self) -> str:
-        return shlex.quote("mnt-pve-" + self.name.replace("-", r"\x2d") + ".mount")
-
-    def make(self, mode: str = "create", size_mib: int = 1000, *, first: str = "") -> Result:
-        """Run the script. `first` is a line that runs in its shell before it."""
-        arguments = [mode, self.kind, self.pool, str(size_mib), self.name, self.path, "pve1"]
-        script = f"{first}\n{read_program('make_store.sh')}"
-        return self.host.try_line(shlex.join(["bash", "-c", script, "make_store.sh", *arguments]))
+    def attach(self) -> Result:
+        return self.host.try_line(shlex.join(backup_store.format_attachment(self.model)))
 
     def format_backup(self, night: int, *, previous: int | None, min_free_bytes: int = 0) -> str:
         folder = f"{self.path}/dump"
         paths = [f"{folder}/part", "" if previous is None else f"{folder}/{previous}"]
-        writer = shlex.join(["python3", "-I", "-c", read_program("share_blocks.py"), *paths, str(min_free_bytes)])
+        writer = shlex.join(
+            ["python3", "-I", "-c", backup_store.read_program(nightly_unit.WRITER), *paths, str(min_free_bytes)]
+        )
         return f"{format_stream(night)} | {writer} && zstd -tq <{folder}/part && mv {folder}/part {folder}/{night}"
 
     def has_backup(self, night: int) -> bool:
@@ -77,25 +70,19 @@ class Store:
         return size_mib * percent / 100
 
     def list_snapshots(self) -> list[str]:
-        if self.kind == "zfspool":
-            return self.host.run(f"zfs list -H -t snapshot -o name {self.volume}").split()
-        group, name = self.volume.split("/")
-        return self.host.run(f"lvs --noheadings -o lv_name -S origin={name} {group}").split()
+        return self.host.run(shlex.join(backup_store.format_snapshot_query(self.model))).split()
 
-    def remove_unit_and_entry(self) -> None:
-        self.host.run(f"pvesm remove {self.name}")
-        self.host.run(f"systemctl disable --now {self.unit} && rm /etc/systemd/system/{self.unit}")
-
-    def remove_volume(self) -> None:
-        self.host.run(f"zfs destroy -r {self.volume}" if self.kind == "zfspool" else f"lvremove -y {self.volume}")
+    def list_removal_lines(self) -> list[str]:
+        """The last one erases the volume."""
+        return backup_store.list_removal_lines(self.model)
 
 
 def format_stream(night: int) -> str:
     return f"python3 /usr/lib/pvelab/vma_streams.py {DISK_MIB} {night}"
 
 
-def say(*words: str) -> None:
-    sys.stdout.write(" ".join(words) + "\n")
+def say(text: str) -> None:
+    sys.stdout.write(f"{text}\n")
 
 
 def wait_until(is_done: Callable[[], bool]) -> float:
@@ -124,8 +111,8 @@ def host() -> Iterator[Host]:
 @pytest.fixture(scope="module")
 def stores(host: Host) -> list[Store]:
     return [
-        Store(host, "lvmthin", "pve/data", "pve/homelab-backups-data", "/dev/pve/homelab-backups-data"),
-        Store(host, "zfspool", "rpool/data", "rpool/data/homelab-backups", "/dev/zvol/rpool/data/homelab-backups"),
+        Store(host, "lvmthin", {"vgname": "pve", "thinpool": "data"}),
+        Store(host, "zfspool", {"pool": "rpool/data"}),
     ]
 
 
@@ -135,11 +122,12 @@ def store(stores: list[Store], request: pytest.FixtureRequest) -> Store:
 
 
 def test_run_after_a_kill_creates_a_private_and_sparse_store(store: Store) -> None:
-    killed = store.make(first='unshare() { command unshare "$@"; kill -KILL $$; }')
+    dying = 'unshare() { command unshare "$@"; kill -KILL $$; }; export -f unshare'
+    killed = store.host.try_line(f"{dying}; {shlex.join(backup_store.format_creation(store.model, 1000 * MIB))}")
     assert killed.exit_code != 0
     assert (store.name in store.host.run("cat /etc/pve/storage.cfg"), store.is_mounted()) == (True, False)
 
-    result = store.make()
+    result = store.create()
 
     assert (result.exit_code, result.out, result.err) == (0, b"", b"")
     assert store.host.run(f"stat -c %a {store.path} {store.path}/dump").split() == ["700", "700"]
@@ -155,7 +143,7 @@ def test_night_takes_only_what_has_changed(store: Store) -> None:
         sizes_mib.append(store.read_pool_mib())
 
     first_mib, *later_mib = (after - before for before, after in pairwise(sizes_mib))
-    say(f"The first night takes {first_mib:.1f} MiB of the pool, and the next ones {later_mib}.")
+    say(f"The first night takes {first_mib:.1f} MiB of the pool, and a later one up to {max(later_mib):.1f}.")
     assert max(later_mib) < 0.03 * first_mib
     assert store.has_backup(2)
 
@@ -166,7 +154,7 @@ def test_writer_stops_at_its_limit_and_the_pool_gets_the_room_back(store: Store)
 
     result = store.host.try_line(store.format_backup(3, previous=None, min_free_bytes=min_free_mib * MIB))
 
-    assert result.exit_code == 28
+    assert (result.exit_code, nightly_unit.OVER_LIMIT in result.err.decode()) == (28, True)
     assert min_free_mib <= store.read_df_mib("avail") < min_free_mib + 10
     assert before_mib + 40 < store.read_pool_mib() < before_mib + 62
 
@@ -177,7 +165,7 @@ def test_writer_stops_at_its_limit_and_the_pool_gets_the_room_back(store: Store)
 def test_store_grows_but_never_shrinks(store: Store) -> None:
     before_mib = store.read_df_mib("size")
 
-    assert [store.make(size_mib=size_mib).exit_code for size_mib in (3001, 3001, 500)] == [0, 0, 0]
+    assert [store.create(size_mib).exit_code for size_mib in (3001, 3001, 500)] == [0, 0, 0]
 
     assert 2000 <= store.read_df_mib("size") - before_mib <= 2004
 
@@ -190,11 +178,12 @@ def test_snapshot_is_found_and_does_not_disturb_the_store(store: Store) -> None:
     else:
         store.host.run(f"lvcreate --snapshot --name daily {store.volume}")
 
-    assert store.make().exit_code == 0
+    assert store.create().exit_code == 0
     store.host.run(store.format_backup(3, previous=2))
 
-    assert store.list_snapshots() == [f"{store.volume}@daily" if store.kind == "zfspool" else "daily"]
-    store.host.run("zfs destroy -r rpool@daily" if store.kind == "zfspool" else "lvremove -y pve/daily")
+    (line,) = backup_store.list_snapshot_removal_lines(store.model, store.list_snapshots())
+    store.host.run(line)
+    assert (store.list_snapshots(), store.has_backup(3)) == ([], True)
 
 
 def test_stores_are_mounted_after_a_reboot(host: Host, stores: list[Store]) -> None:
@@ -221,8 +210,8 @@ def test_power_cut_during_a_backup_damages_no_archive(host: Host, stores: list[S
         assert host.run(f"ls {store.path}/dump").split() == ["0", "1", "2", "3", "part"]
         host.run(store.format_backup(4, previous=3))
         assert [store.has_backup(night) for night in (0, 3, 4)] == [True, True, True]
-        host.run(f"systemctl stop {store.unit} && xfs_repair -n {store.device}")
-        assert store.make().exit_code == 0
+        host.run(f"systemctl stop {store.path} && xfs_repair -n {store.device}")
+        assert store.create().exit_code == 0
 
 
 def test_backup_fails_in_a_full_pool_and_works_once_there_is_room(store: Store) -> None:
@@ -237,52 +226,68 @@ def test_backup_fails_in_a_full_pool_and_works_once_there_is_room(store: Store) 
 
     result = host.try_line(store.format_backup(5, previous=None))
 
-    say(result.err.decode().splitlines()[0], host.try_line(f"ls {store.path}/dump").err.decode())
-    assert result.exit_code != 0
+    assert (result.exit_code, b"No space left on device" in result.err) == (28, True)
     host.run("zfs destroy rpool/data/guest" if store.kind == "zfspool" else "lvremove -y pve/guest")
-    assert store.make().exit_code == 0
+    assert store.create().exit_code == 0
     host.run(store.format_backup(5, previous=4))
     assert [store.has_backup(night) for night in (0, 5)] == [True, True]
 
 
-def test_removed_storage_comes_back_only_by_attaching(store: Store) -> None:
-    store.remove_unit_and_entry()
+def test_store_that_xfs_has_shut_down_is_mounted_again(store: Store) -> None:
+    store.host.run(f"xfs_io -x -c 'shutdown -f' {store.path} && ! ls {store.path}")
 
-    assert (store.make().exit_code, store.is_mounted()) == (3, False)
-    assert store.make("attach").exit_code == 0
+    assert store.create().exit_code == 0
+
+    assert "5" in store.host.run(f"ls {store.path}/dump").split()
+
+
+def test_free_blocks_that_the_pool_has_missed_are_returned(store: Store) -> None:
+    before_mib = store.read_pool_mib()
+    store.host.run(f"systemctl stop {store.path} && mount {store.device} /opt")
+    store.host.run("dd if=/dev/urandom of=/opt/file bs=1M count=20 conv=fsync && rm /opt/file && umount /opt")
+    assert store.read_pool_mib() > before_mib + 10
+
+    assert store.create().exit_code == 0
+
+    say(f"The pool settles within {wait_until(lambda: store.read_pool_mib() < before_mib + 3):.0f} s of the script.")
+
+
+def test_removed_storage_comes_back_only_by_attaching(store: Store) -> None:
+    store.host.run(" && ".join(store.list_removal_lines()[:-1]))
+
+    assert (store.create().exit_code, store.is_mounted()) == (3, False)
+    assert store.attach().exit_code == 0
 
     assert store.name in store.host.run("cat /etc/pve/storage.cfg")
     assert store.has_backup(5)
 
 
 def test_damaged_volume_is_not_formatted_and_can_be_repaired(store: Store) -> None:
-    store.host.run(f"systemctl stop {store.unit} && dd if=/dev/zero of={store.device} bs=512 count=1 conv=fsync")
+    store.host.run(f"systemctl stop {store.path} && dd if=/dev/zero of={store.device} bs=512 count=1 conv=fsync")
 
-    result = store.make()
+    result = store.create()
 
     assert (result.exit_code, result.err.count(b"\n"), b"cannot be mounted" in result.err) == (1, 1, True)
     store.host.run(f"xfs_repair {store.device}")
-    assert store.make().exit_code == 0
+    assert store.create().exit_code == 0
     assert store.has_backup(5)
 
 
 def test_host_boots_without_the_volumes(host: Host, stores: list[Store]) -> None:
     for store in stores:
-        host.run(f"systemctl stop {store.unit}")
-        store.remove_volume()
+        host.run(f"systemctl stop {store.path} && {store.list_removal_lines()[-1]}")
 
     host.reboot()
 
     assert host.run("systemctl is-system-running") == "running"
     assert "homelab" not in host.run("journalctl --boot --identifier systemd")
-    assert [store.make("attach").exit_code for store in stores] == [4, 4]
+    assert [store.attach().exit_code for store in stores] == [4, 4]
 
 
 def test_removal_leaves_nothing_behind(store: Store) -> None:
-    assert store.make().exit_code == 0
+    assert store.create().exit_code == 0
 
-    store.remove_unit_and_entry()
-    store.remove_volume()
+    store.host.run(" && ".join(store.list_removal_lines()))
 
     left = store.host.run("cat /etc/pve/storage.cfg /proc/mounts && find /etc/systemd && lvs && zfs list")
     assert store.kind not in left
