@@ -57,9 +57,9 @@ def list_dumps(lab, host="pve1"):
 
 def list_stores(lab, host="pve1"):
     """Return the storage entries, volumes and mount units of stores."""
-    volumes = lab.look(lambda state: [volume.name for volume in state.nodes[host].own_files.stores.values()])
-    lines = lab.shell(host, "cat /etc/pve/storage.cfg; ls /etc/systemd/system || true").splitlines()
-    return [*volumes, *(line for line in lines if "homelab" in line)]
+    volumes = "lvs --noheadings --options lv_full_name pve; zfs list -H -o name -d 1 rpool/data"
+    lines = lab.shell(host, f"{volumes}; cat /etc/pve/storage.cfg; ls /etc/systemd/system || true").splitlines()
+    return [line for line in lines if "homelab" in line]
 
 
 def list_steps(run):
@@ -188,7 +188,7 @@ def test_store_that_shares_nothing_fails_and_stays_only_for_a_file_of_somebody_e
     def stop_sharing(arrival):
         if "systemd-run" in asked(arrival) and STORE_PATH in asked(arrival):
             library.change_store(lab, "pve1", shares_blocks=False)
-            lab.look(lambda state: state.nodes["pve1"].files.provide(f"{STORE_PATH}/dump/other.vma.zst", b"a backup"))
+            lab.shell("pve1", f"echo backup > {STORE_PATH}/dump/other.vma.zst")
 
     lab.on_request(stop_sharing)
 
