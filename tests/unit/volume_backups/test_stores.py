@@ -310,6 +310,21 @@ def test_pool_that_returns_its_room_slowly_loses_no_further_archive(full_home):
     assert full_home.deleted_days == [97]
 
 
+def test_pool_that_has_run_full_is_relieved_although_sync_reports_the_old_error(full_home):
+    full_home.add_store(81, pool_free_gib=37)
+    run = full_home.pve.run_backup_command.side_effect
+
+    def fail_to_sync(host, words):
+        if words[0] == "sync":
+            raise Refused("sync", "No space left on device", status=1)
+        run(host, words)
+
+    full_home.pve.run_backup_command.side_effect = fail_to_sync
+    full_home.take_turn_in_full_pool()
+
+    assert full_home.deleted_days == [97, 98]
+
+
 def test_pool_that_can_no_longer_be_measured_loses_no_further_archive(full_home):
     full_home.add_store(81, pool_free_gib=1)
     full_home.pve.storages.side_effect = lambda host: [LOCAL] if full_home.deleted_days else full_home.storages[host]
