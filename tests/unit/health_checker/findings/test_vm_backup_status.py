@@ -180,7 +180,7 @@ def test_status_says_how_far_back_the_backups_reach_and_what_room_is_left(tmp_pa
 
 
 def test_store_is_not_offered_for_a_job(tmp_path):
-    store = HDD._replace(name=backup_store.format_name(LOCAL_LVM._replace(host="pve1")))
+    store = HDD._replace(name=backup_store.format_name(LOCAL_LVM.name, "pve1"))
     home = BackupHome(tmp_path, store, has_volume_backups=False)
 
     assert [one.name for one in read(home)[0].uncovered.storages] == ["local"]
