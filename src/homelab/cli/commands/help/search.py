@@ -18,14 +18,17 @@ _FILLER = re.compile(
 _REFERENCE = re.compile(r" \(see `[^`]+`\)")
 """What a link has become. Its words are the title of another section."""
 _SYNONYMS = {
-    "host": "proxmox (host|node|server|machine|box)|hypervisor",
+    "host": "proxmox (host|node|server|machine|box)|hypervisor|mini pc|nuc",
     "vm": "(k3s |worker )?node|worker|virtual machine",
     "alert": "e?mail|notification|notify|telegram",
     "argo cd": "argocd",
+    "backup": "back(ed|ing|s)? up",
+    "file": "photo|picture|document",
     "k3s": "kubernetes|k8s",
     "memory": "ram",
+    "mistake": "accident|accidentally",
     "off-site": "offsite",
-    "remove": "delete",
+    "remove": "deleted?|get rid of",
     "resize": "bigger|enlarge|expand|extend|grow|increase|larger|shrink|smaller",
     "server": "master",
     "update": "patch|patches|upgrade",
