@@ -164,6 +164,14 @@ def test_questions_that_the_manual_quotes_get_the_right_answer_first(show):
         ("move an app with its volume to another node", "Move an app with its volume"),
         ("pause repairs while I am on holiday", "Pause repairs for a holiday"),
         ("I am going on vacation", "Pause repairs for a holiday"),
+        ("I accidentally removed some pictures", "Get a deleted file"),
+        ("can I back up to an external hard drive", "Add a USB disk"),
+        ("are longhorn volumes backed up", "What is not backed up"),
+        ("what is homelab-local-lvm-pve1", "The store"),
+        ("my house burned down", "After a fire"),
+        ("difference between recover and restore", "Which command"),
+        ("migrate a vm to my new host", "Move a VM to another host"),
+        ("two servers are on the same host", "Get back to three hosts"),
     ],
 )
 def test_question_in_an_owners_words_finds_its_section_first(show, question, title):

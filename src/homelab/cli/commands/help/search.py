@@ -27,10 +27,13 @@ _SYNONYMS = {
     "k3s": "kubernetes|k8s",
     "memory": "ram",
     "mistake": "accident|accidentally",
+    "move": "migrate",
+    "nas": "synology|qnap|truenas",
     "off-site": "offsite",
     "remove": "deleted?|get rid of",
     "resize": "bigger|enlarge|expand|extend|grow|increase|larger|shrink|smaller",
     "server": "master",
+    "ssd": "nvme",
     "update": "patch|patches|upgrade",
     "volume": "persistent volume|pvc?",
 }
