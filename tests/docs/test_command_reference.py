@@ -35,7 +35,7 @@ def test_options_that_the_manual_gives_a_command_are_in_its_help(
     assert set(OPTION.findall(" ".join(mentions))) <= set(OPTION.findall(capfd.readouterr().out))
 
 
-@pytest.mark.parametrize("command", ["notify", "prune", "schedule"])
+@pytest.mark.parametrize("command", ["notify", "prune", "recover", "schedule"])
 def test_command_with_codes_of_its_own_lists_them(command: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert main([command, "--help"]) == 0
     assert "\nexit codes: 0 " in capfd.readouterr().out
