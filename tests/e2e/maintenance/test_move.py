@@ -94,8 +94,8 @@ def test_lock_is_renewed_and_progress_is_shown_during_a_long_copy(lab, homelab, 
     left_s = []
 
     def note_lock(_arrival):
-        if pool := is_being_copied(lab) and lab.look(lambda state: state.pools["homelab-run"]):
-            left_s.append(datetime.fromisoformat(pool.comment.split()[-1]).timestamp() - shared_clock.now())
+        if comment := is_being_copied(lab) and lab.snapshot()["pools"]["homelab-run"]:
+            left_s.append(datetime.fromisoformat(comment.split()[-1]).timestamp() - shared_clock.now())
 
     lab.on_request(note_lock)
     moved = homelab(*MOVE)
@@ -139,7 +139,7 @@ def test_vm_runs_on_its_old_host_if_the_new_one_dies_during_the_copy_and_a_secon
 
     assert failed.exit_code != 0
     assert "was not moved, and runs on pve3 again" in failed.text
-    lab.wait_until(lambda: lab.look(lambda state: state.nodes["pve2"].is_up) and all_ready(lab))
+    lab.wait_until(lambda: lab.snapshot()["vms"][101]["status"] == "running" and all_ready(lab))
     assert_in_service(lab, "pve3")
     assert settings.read_text() == text
 
