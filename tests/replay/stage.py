@@ -26,6 +26,7 @@ from pvelab.network.sshd import SshHooks, SshServer
 from pvelab.proxmox.api import ROOT_SSH, Api
 from pvelab.proxmox.commands.node import equip
 from pvelab.proxmox.http_api import ApiListener, serve_api
+from pvelab.proxmox.node_files import NodeFiles
 from pvelab.proxmox.rules import permissions, storages
 from pvelab.proxmox.state import Interface, Node, Task, Token, User, World
 from pvelab.shell.files import FileSystem
@@ -284,7 +285,8 @@ def _multipart(params: Mapping[str, str], upload: Mapping[str, str]) -> tuple[by
 
 def new_node(clock: LabClock, pve: FileSystem, name: str) -> Node:
     """Create a node that matches the recorded one."""
-    files = FileSystem(clock.now)
+    files = NodeFiles(clock.now)
+    files.make_folder("/run")
     files.make_folder("/etc/pve", parents=True)
     files.shared["/etc/pve"] = pve
     files.provide("/var/lib/vz/import/disk.qcow2", empty_qcow2())

@@ -29,7 +29,7 @@ REBUILD = Act(ActKind.HOMELAB, ("rebuild", "k3s-vm-pve3"))
 @pytest.fixture
 def opened(tmp_path, monkeypatch):
     """The context of a recovery that has one step left."""
-    plain = context(Mock(["links"], links={"pve1": None}), state_dir=tmp_path)
+    plain = context(Mock(["links", "listed_vms"], links={"pve1": None}, listed_vms=()), state_dir=tmp_path)
     journal = Journal(tmp_path / "journal.jsonl", plain.clock)
     recovery_progress.record(journal, Progress([REBUILD], {"k3s-vm-pve3": "pve3"}, {}))
     lock = Mock(ClusterLock, **{"find_recovery.return_value": ""})
