@@ -21,5 +21,5 @@ def load_rest() -> None:
         sys.set_lazy_imports("normal")
         modules = [module for name, module in sys.modules.copy().items() if name.startswith(PREFIX)]
         for module in modules:
-            for name in list(vars(module)):
+            for name in dir(module):
                 getattr(module, name)  # the first use of a name completes its import
