@@ -87,7 +87,9 @@ def test_status_reads_no_more_than_an_idle_run_except_for_backups_and_health_che
     for_pods_etcd_and_disks = 0 if settings else 4 + len(NODES)
     for_restarts_of_k3s = 0 if settings else 4 * len(NODES)  # a login takes three
     for_network = 0 if settings else 3 * len(NODES)  # the route, the gateway and DNS
-    allowed = by_run + 4 * len(NODES) + 1 + for_pods_etcd_and_disks + for_restarts_of_k3s + for_network
+    for_apps_without_pods = 0 if settings else 3  # CronJobs, Deployments and StatefulSets
+    for_checks = for_pods_etcd_and_disks + for_restarts_of_k3s + for_network + for_apps_without_pods
+    allowed = by_run + 4 * len(NODES) + 1 + for_checks
     assert by_status <= allowed
 
 
