@@ -19,6 +19,7 @@ from pvelab.k3s.tokens import ca_hash
 from pvelab.network.addresses import Network, claim_network
 from pvelab.network.certs import SshKeyPair, ssh_key_pair
 from pvelab.network.machines import Machine
+from pvelab.proxmox.node_files import NodeFiles
 from pvelab.proxmox.rules import cloudinit, storages
 from pvelab.proxmox.state import GIB, Node, Storage, Vm, Volume, World
 from pvelab.shell.command_line import Result, run
@@ -56,7 +57,7 @@ class Bench:
         self.clock = LabClock(asyncio.get_running_loop(), SteppedClock())
         self.guests = Guests(self.clock, network, folder / "guests")
         self.world = World(self.clock, folder, FileSystem(self.clock.now), self.guests)
-        self.node = Node("pve1", network.node(1), self.clock, FileSystem(self.clock.now), commands=COMMANDS)
+        self.node = Node("pve1", network.node(1), self.clock, NodeFiles(self.clock.now), commands=COMMANDS)
         self.node.files.make_folder("/var/lib/vz/images", parents=True)
         self.node.files.provide("/etc/resolv.conf", b"nameserver 10.255.255.53\n")
         self.world.nodes["pve1"] = self.node
