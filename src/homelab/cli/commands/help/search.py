@@ -18,7 +18,7 @@ _FILLER = re.compile(
 _REFERENCE = re.compile(r" \(see `[^`]+`\)")
 """What a link has become. Its words are the title of another section."""
 _SYNONYMS = {
-    "host": "proxmox (host|node|server|machine|box)|hypervisor|mini pc|nuc",
+    "host": "proxmox (host|node|server|machine|box)|hypervisor|mini pc|nuc|pve[0-9]",
     "vm": "(k3s |worker )?node|worker|virtual machine",
     "alert": "e?mail|notification|notify|telegram",
     "argo cd": "argocd",
