@@ -19,7 +19,7 @@ _READERS = frozenset(
     {"blkid", "cat", "cd", "cmp", "date", "df", "dpkg-query", "du", "echo", "exit", "false", "findmnt", "grep"}
     | {"hostname", "journalctl", "ls", "lsblk", "ping", "printf", "sleep", "stat", "sync", "tail"}
     | {"sha256sum", "sha512sum"}
-    | {"blockdev", "getent", "partx", "true", "uname", "whoami"}
+    | {"blockdev", "getent", "lvs", "partx", "true", "uname", "whoami"}
 )
 _READING_VERBS: dict[str, frozenset[str]] = {
     "apt-mark": frozenset({"showmanual"}),
@@ -30,6 +30,7 @@ _READING_VERBS: dict[str, frozenset[str]] = {
     "pvesm": frozenset({"status", "list", "path"}),
     "qm": frozenset({"status", "config", "list", "pending", "showcmd", "listsnapshot"}),
     "systemctl": frozenset({"is-active", "is-enabled", "is-system-running", "show", "cat"}),
+    "zfs": frozenset({"list"}),
 }
 
 
