@@ -4,6 +4,7 @@ import shutil
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -51,3 +52,12 @@ def test_imports_of_libraries_are_never_lazy_and_none_is_after_the_rest_is_loade
     finally:
         sys.set_lazy_imports("normal")
         sys.set_lazy_imports_filter(None)
+
+
+def test_python_before_3_15_keeps_its_imports(monkeypatch):
+    monkeypatch.setattr(lazy_imports, "sys", SimpleNamespace(version_info=(3, 11)))
+
+    lazy_imports.enable()
+    lazy_imports.load_rest()
+
+    assert sys.get_lazy_imports() == "normal"

@@ -15,6 +15,7 @@ from homelab.model import GIB, VolumeRow
 from homelab.recovery import kept_archives
 from homelab.state.records import backup_holds
 from homelab.state.records import volume_backups as records
+from homelab.volume_backups import planner
 from homelab.volume_backups.reader import ArchiveReader
 from support.fake_shell import FakeShell, done
 from unit.backup_home import FIRST, HDD, LOCAL, LOCAL_LVM, NIGHT, NOON, BackupHome, storage
@@ -415,3 +416,43 @@ def test_commands_for_a_store_on_zfs_name_its_dataset():
     ]
     assert backup_store.format_snapshot_query(store)[-1] == "rpool/data/homelab-backups"
     assert backup_store.list_snapshot_removal_lines(store, ["a/b@c"]) == ["zfs destroy a/b@c"]
+
+
+# --- what `schedule` and the alert say --------------------------------------------------------------------------------
+
+
+def preview(home):
+    survey = home.survey()
+    return planner.preview(survey.context, home.k3s, survey.data.facts)
+
+
+def test_schedule_announces_no_store_if_the_pool_has_one_already(home):
+    home.add_store()
+
+    assert (f"nightly to {STORE}." in preview(home), "adds a storage" in preview(home)) == (True, False)
+
+
+def test_schedule_names_a_vm_that_fits_nowhere(home):
+    home.hold(500)
+
+    assert preview(home).startswith(f"homelab will not back up {FIRST}: no storage for backups has room")
+
+
+def test_store_that_its_metadata_rules_out_is_not_called_unmounted(home):
+    home.add_store()
+    home.metadata_percent = 90
+
+    assert home.take_turn() == ""
+    assert ("is 90% full" in find_problem(home).cure, "mounted" in find_problem(home).cure) == (True, False)
+
+
+def test_full_pool_with_only_a_protected_archive_loses_nothing_and_is_reported(home):
+    home.take_turn()
+    home.go_to(NOON)
+    held = home.save(NIGHT, STORE, is_protected=True)
+    home.follow()
+    home.add_store(81, pool_free_gib=1)
+
+    (problem,) = list_warnings(home.take_turn_in_full_pool())
+
+    assert (home.deleted_days, problem.cure.endswith(f"pvesm free {held}")) == ([], True)
