@@ -88,6 +88,21 @@ def test_moved_server_needs_nothing_of_its_old_host_and_can_still_undo_its_rebui
     assert lab.shell(NAME, "cat /opt/system") == "old\n"
 
 
+def test_two_old_os_disks_are_told_apart_after_a_move_that_proxmox_has_forgotten(lab, run):
+    for system in ("first", "second"):
+        lab.shell(NAME, f"echo {system} > /opt/system; sync")
+        assert run("rebuild", NAME, "--yes").exit_code == 0
+    assert run(*MOVE).exit_code == 0
+    lab.fault("tasks-forgotten")
+
+    preview = run("prune", NAME, "--allow-data-loss", "--dry-run")
+    undone = run("undo", NAME, "--yes")
+
+    assert len(re.findall(r"(?m)^  delete ", preview.out)) == 2, preview.text
+    assert undone.exit_code == 0, undone.text
+    assert lab.shell(NAME, "cat /opt/system") == "second\n"
+
+
 @with_sparse_polling
 def test_lock_is_renewed_and_progress_is_shown_during_a_long_copy(lab, homelab, shared_clock):
     lab.fault("slow-imports", seconds=400)

@@ -145,7 +145,8 @@ def judge(old: PreviousOs, evidence: VolumeEvidence) -> Match:
         return Match.OTHER
 
     is_swap_ruled_out = evidence.has_same_bytes or evidence.is_traced
-    if not is_swap_ruled_out and _may_be_swapped(old, row, evidence.unused):
+    name_known_at = evidence.named_at if evidence.was_copied else old.replaced_at
+    if not is_swap_ruled_out and _may_be_swapped(old, row, evidence.unused, name_known_at):
         return Match.AMBIGUOUS
     if evidence.has_same_bytes or (is_disk_of(old, row) and not evidence.was_copied):
         return Match.PROVEN
@@ -178,10 +179,10 @@ def _judge_unproven(old: PreviousOs, row: VolumeRow, evidence: VolumeEvidence) -
     return Match.OTHER if evidence.is_traced and not _is_file(old) else Match.UNCERTAIN
 
 
-def _may_be_swapped(old: PreviousOs, row: VolumeRow, unused: Sequence[VolumeRow]) -> bool:
-    """Return whether a migration since the rebuild can have copied both this volume and another one of its size."""
-    # A migration's copy is newer than the rebuild, and a volume without a time may be.
-    possible_copies = [other for other in unused if other.changed_at is None or other.changed_at > old.replaced_at]
+def _may_be_swapped(old: PreviousOs, row: VolumeRow, unused: Sequence[VolumeRow], since: float) -> bool:
+    """Return whether a migration after `since` can have copied both this volume and another one of its size."""
+    # Such a copy is newer than that, and a volume without a time may be.
+    possible_copies = [other for other in unused if other.changed_at is None or other.changed_at > since]
     rivals = (other for other in possible_copies if other != row and other.size_bytes == row.size_bytes)
 
     # If this volume is old enough to pass for the disk, it can only have been copied just after the rebuild. A rival

@@ -56,6 +56,8 @@ def test_each_migration_renames_a_disk_once(migrations, options, expected):
         ("lvm:a", [200], {"was_copied": True, "named_at": 210}, Match.LIKELY),
         ("lvm:a", [200], {"is_traced": False}, Match.UNCERTAIN),
         ("lvm:a", [200, 200], {"is_traced": False}, Match.AMBIGUOUS),
+        ("lvm:a", [200, 200], {"is_traced": False, "was_copied": True, "named_at": 210}, Match.LIKELY),
+        ("lvm:a", [300, 300], {"is_traced": False, "was_copied": True, "named_at": 210}, Match.AMBIGUOUS),
         ("lvm:a", [], {}, Match.MISSING),
         ("lvm:a", [], {"unused": None}, Match.UNCERTAIN),
         ("dir:1/a", [9_000], {}, Match.UNCERTAIN),
