@@ -18,8 +18,10 @@ import struct
 import sys
 from array import array
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from itertools import chain
 from typing import BinaryIO, NamedTuple
 
 BLOCK_BYTES = 4096
@@ -180,8 +182,40 @@ class Run:
     size: int
 
 
+@dataclass
+class Batch:
+    """A part of the new file that is still in memory."""
+
+    start: int
+    end: int
+    runs: list[Run] = field(default_factory=list)
+    new_frames: dict[int, bytes] = field(default_factory=dict)
+    new_bytes: int = 0
+
+    def add(self, frame: bytes, old_offset: int | None) -> None:
+        """Append the frame, which the previous archive has at `old_offset`, if at all."""
+        if old_offset is None:
+            self.new_frames[self.end] = frame
+            self.new_bytes += len(frame)
+        elif self._continues_run(old_offset):
+            self.runs[-1].size += len(frame)
+        else:
+            self.runs.append(Run(old_offset, self.end, len(frame)))
+        self.end += len(frame)
+
+    @property
+    def is_full(self) -> bool:
+        return self.new_bytes >= MAX_BATCH_NEW_BYTES or self.end - self.start >= MAX_BATCH_BYTES
+
+    def _continues_run(self, old_offset: int) -> bool:
+        if not self.runs:
+            return False
+        run = self.runs[-1]
+        return run.offset + run.size == self.end and run.old_offset + run.size == old_offset
+
+
 class Archive:
-    """The new file, which grows in batches."""
+    """The new file. One batch is written while the next is compressed."""
 
     def __init__(self, fd: int, old_fd: int, min_free_bytes: int) -> None:
         self._fd = fd
@@ -192,35 +226,28 @@ class Archive:
             drop_cache(old_fd)  # the drive may have lost what the cache still has
             self._old_index.load(old_fd)
 
-        self._index = Index()
-        self._size = 0
-        self._flushed_size = 0
-        self._runs: list[Run] = []
-        self._new_frames: dict[int, bytes] = {}
-        self._new_bytes = 0
+    def write(self, frames: Iterator[tuple[Cluster | None, bytes]]) -> None:
+        batches = self._collect(frames)
+        with ThreadPoolExecutor(max_workers=1) as thread:
+            writing = thread.submit(self._flush, next(batches))
+            for batch in batches:
+                writing.result()
+                writing = thread.submit(self._flush, batch)
+            writing.result()
 
-    def add(self, frame: bytes, cluster: Cluster | None = None) -> None:
-        old_offset = None
-        if cluster:
-            self._index.add(cluster, self._size)
-            old_offset = self._find(frame, cluster)
-
-        if old_offset is None:
-            self._new_frames[self._size] = frame
-            self._new_bytes += len(frame)
-        elif self._continues_run(old_offset):
-            self._runs[-1].size += len(frame)
-        else:
-            self._runs.append(Run(old_offset, self._size, len(frame)))
-        self._size += len(frame)
-
-        if self._new_bytes >= MAX_BATCH_NEW_BYTES or self._size - self._flushed_size >= MAX_BATCH_BYTES:
-            self._flush()
-
-    def finish(self) -> None:
-        for part in self._index.format():
-            self.add(part)
-        self._flush()
+    def _collect(self, frames: Iterator[tuple[Cluster | None, bytes]]) -> Iterator[Batch]:
+        """Yield the frames in batches, followed by their index."""
+        index = Index()
+        ending = ((None, part) for part in index.format())  # formatted only once all frames have been added
+        batch = Batch(0, 0)
+        for cluster, frame in chain(frames, ending):
+            if cluster:
+                index.add(cluster, batch.end)
+            batch.add(frame, self._find(frame, cluster) if cluster else None)
+            if batch.is_full:
+                yield batch
+                batch = Batch(batch.end, batch.end)
+        yield batch
 
     def _find(self, frame: bytes, cluster: Cluster) -> int | None:
         """Return where the previous archive has exactly these bytes."""
@@ -230,23 +257,17 @@ class Archive:
                     return offset
         return None
 
-    def _continues_run(self, old_offset: int) -> bool:
-        if not self._runs:
-            return False
-        run = self._runs[-1]
-        return run.offset + run.size == self._size and run.old_offset + run.size == old_offset
-
-    def _flush(self) -> None:
+    def _flush(self, batch: Batch) -> None:
         """Put the batch on the drive. A thin pool does not count what is still in the cache."""
         room = os.fstatvfs(self._fd)
-        if room.f_bavail * room.f_frsize - self._new_bytes < self._min_free_bytes:
+        if room.f_bavail * room.f_frsize - batch.new_bytes < self._min_free_bytes:
             raise OSError(errno.ENOSPC, "The backup needs more room than it may take")
 
         # XFS allocates ahead for a write that extends a file, which would scatter small writes over a thin pool.
-        os.ftruncate(self._fd, self._size)
-        for run in self._runs:
+        os.ftruncate(self._fd, batch.end)
+        for run in batch.runs:
             self._share(run)
-        for offset, frame in self._new_frames.items():
+        for offset, frame in batch.new_frames.items():
             if os.pwrite(self._fd, frame, offset) < len(frame):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         os.fsync(self._fd)
@@ -254,10 +275,6 @@ class Archive:
         drop_cache(self._fd)
         with suppress(OSError):
             drop_cache(self._old_fd)
-        self._runs.clear()
-        self._new_frames.clear()
-        self._new_bytes = 0
-        self._flushed_size = self._size
 
     def _share(self, run: Run) -> None:
         size = os.copy_file_range(  # type: ignore[attr-defined, unused-ignore]
@@ -277,10 +294,8 @@ def write_archive(stream: BinaryIO, part: str, previous: str, min_free_bytes: in
 
     try:
         compressor = Compressor()
-        archive = Archive(fd, old_fd, min_free_bytes)
-        for cluster, piece in join_headers(split(stream)):
-            archive.add(compressor.compress(piece), cluster)
-        archive.finish()
+        frames = ((cluster, compressor.compress(piece)) for cluster, piece in join_headers(split(stream)))
+        Archive(fd, old_fd, min_free_bytes).write(frames)
     finally:
         os.close(fd)
         os.close(old_fd)
