@@ -136,3 +136,15 @@ def test_backup_outlives_a_kill_and_holds_up_no_other_run(lab, homelab):
     run = homelab("backup", "--volumes")
 
     assert (run.exit_code, len(list_all_archives(lab)), is_locked(lab, "pve3")) == (0, 2, False), run.text
+
+
+def test_it_fails_while_k3s_cannot_say_where_the_volumes_are(lab, homelab):
+    lab.reset("healthy")
+    lab.fault("pod-on", node=NAME, kind="local-path", pod="photos")
+    for server in world.servers(lab):
+        lab.shell(server, "systemctl stop k3s")
+
+    run = homelab("backup", "--volumes")
+
+    assert (run.exit_code, "cannot tell which VMs have volumes" in run.err) == (1, True), run.text
+    assert list_all_archives(lab) == []
