@@ -1,4 +1,4 @@
-"""Finds the command with which one host reads an archive on another. A copy could fill the reader's root disk."""
+"""Unpacks an archive into a pipe, to count its size or for another host. A copy could fill the reader's root disk."""
 
 import posixpath
 import shlex
@@ -7,8 +7,11 @@ from typing import NamedTuple
 from homelab.clients.proxmox.nightly_unit import format_login
 from homelab.clients.proxmox.parsers import get_text
 from homelab.clients.proxmox.storage_places import find_backup_folder
+from homelab.clients.ssh import checked
 from homelab.context import Context
 from homelab.errors import or_none
+from homelab.model import DAY_S
+from homelab.volume_backups.reader import ArchiveReader
 
 UNPACKERS = {".zst": "zstd -dc", ".gz": "gzip -dc", ".lzo": "lzop -dc", ".vma": "cat"}
 """`qmrestore` takes only an unpacked archive on its standard input."""
@@ -23,15 +26,39 @@ class ArchiveStream(NamedTuple):
 
 def find_stream(context: Context, host: str, volume: str) -> ArchiveStream | None:
     """Return None if the archive is no file, as on a Proxmox Backup Server, or if its folder cannot be read."""
+    unpacking = _find_unpacking(context, host, volume)
+    members = context.cluster.members if context.cluster else ()
+    address = next((member.address for member in members if member.name == host), "")
+    if not (unpacking and address):
+        return None
+
+    words = [*format_login(host, address), *unpacking]
+    return ArchiveStream(host, f"{shlex.join(words)} </dev/null")  # or ssh would swallow the lines pasted after it
+
+
+def count_unpacked_bytes(archives: ArchiveReader, host: str, volume: str) -> int | None:
+    """Read the whole archive on its host, and return its unpacked size, or None if that fails.
+
+    No archive records that size. It is what a restore writes, because vzdump leaves out the empty blocks.
+    """
+    context = archives.context
+
+    def count() -> int | None:
+        unpacking = _find_unpacking(context, host, volume)
+        if not unpacking:
+            return None
+        via, words = archives.reach_host(host, ["bash", "-o", "pipefail", "-c", f"{' '.join(unpacking)} | wc -c"])
+        with context.report.at_work(text=f"reading a backup on {host} to see whether it fits"):
+            printed = checked.output(context.pve.root(via), words, checked.refused(volume), timeout_s=DAY_S)
+        return int(printed.split()[-1])  # root's login shell may print a greeting
+
+    return or_none(lambda: archives.reads.get(f"unpacked size of {volume}", count))
+
+
+def _find_unpacking(context: Context, host: str, volume: str) -> list[str]:
+    """Return the words, quoted for a shell, that print the unpacked archive on its host, or none if it is no file."""
     storage, _, name = volume.partition(":backup/")
     settings = or_none(lambda: context.pve.storage_settings(host)) or ()
     folder = find_backup_folder(next((row for row in settings if get_text(row, "storage") == storage), {}))
-    members = context.cluster.members if context.cluster else ()
-    address = next((member.address for member in members if member.name == host), "")
     unpacker = UNPACKERS.get(posixpath.splitext(name)[1])
-    if not (folder and address and unpacker):
-        return None
-
-    path = f"{folder}/{name}"
-    words = [*format_login(host, address), *unpacker.split(), shlex.quote(path)]  # the path passes through two shells
-    return ArchiveStream(host, f"{shlex.join(words)} </dev/null")  # or ssh would swallow the lines pasted after it
+    return [*unpacker.split(), shlex.quote(f"{folder}/{name}")] if folder and unpacker else []

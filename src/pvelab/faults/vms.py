@@ -251,11 +251,12 @@ def _data_on(site: Site, volume: str) -> DataDisk:
 
 
 @FAULTS.add("disks-filled")
-def disks_filled(site: Site, vmid: int, gib: float = 5.0) -> None:
-    """The disks of a VM use the given number of GiB on their storage, as if the guest had written that much."""
+def disks_filled(site: Site, vmid: int, gib: float = 5.0, shrinks_by: float = 1.0) -> None:
+    """Each disk of a VM has the given number of GiB of data, which a compressor makes so many times smaller."""
     for volume in (volume for held in site.world.volumes.values() for volume in held.values()):
         if volume.vmid == int(vmid):
             volume.used_bytes = int(float(gib) * GIB)
+            volume.shrinks_by = float(shrinks_by)
 
 
 @FAULTS.add("root-full")

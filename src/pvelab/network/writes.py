@@ -19,7 +19,7 @@ _READERS = frozenset(
     {"blkid", "cat", "cd", "cmp", "date", "df", "dpkg-query", "du", "echo", "exit", "false", "findmnt", "grep"}
     | {"hostname", "journalctl", "ls", "lsblk", "ping", "printf", "sleep", "stat", "sync", "tail"}
     | {"sha256sum", "sha512sum"}
-    | {"blockdev", "getent", "lvs", "partx", "true", "uname", "whoami"}
+    | {"blockdev", "getent", "lvs", "partx", "true", "uname", "wc", "whoami"}
 )
 _READING_VERBS: dict[str, frozenset[str]] = {
     "apt-mark": frozenset({"showmanual"}),
@@ -126,7 +126,13 @@ def _python_writes(words: list[str]) -> bool:
     return words[:3] != ["-I", "-", "print"]
 
 
+def _bash_writes(words: list[str]) -> bool:
+    return words[:-1] != ["-o", "pipefail", "-c"] or is_command_write(words[-1])
+
+
 _SPECIAL: dict[str, Callable[[list[str]], bool]] = {
+    **dict.fromkeys(("gzip", "lzop", "zstd"), lambda words: words[:1] != ["-dc"]),
+    "bash": _bash_writes,
     "curl": _curl_writes,
     "dd": _dd_writes,
     "find": _find_writes,

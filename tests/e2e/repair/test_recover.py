@@ -331,6 +331,20 @@ def test_vm_is_restored_only_where_it_fits_although_a_failed_start_has_left_a_dr
     assert f"on pve3 has disks with the VMID of {NAME}" in home("status", "--details").text
 
 
+def test_small_archive_of_large_logs_does_not_fill_a_pool(lab, home):
+    prepare(lab)
+    lab.shell("pve3", f"qm disk resize {VMID} scsi20 4T")
+    lab.fault("disks-filled", vmid=VMID, gib=1024, shrinks_by=1000)
+    lab.shell("pve3", f"vzdump {VMID} --storage nas --compress zstd")
+    lose_host(lab)
+    before = lab.snapshot()["volumes"]
+
+    refusal = home(*RECOVER)
+
+    assert (refusal.exit_code, "whose disks may take 2048 GiB" in refusal.err) == (1, True), refusal.text
+    assert lab.snapshot()["volumes"] == before
+
+
 def test_first_server_under_proxmox_ha_comes_back_with_a_host_path_of_its_os_disk(lab, home):
     first = "k3s-vm-pve1"
     assert home().exit_code == 0  # this computer now knows the servers that .env does not list

@@ -1,5 +1,8 @@
 """Where a backup is restored, and what is said if it fits nowhere."""
 
+import gzip
+import shlex
+import subprocess
 from unittest.mock import Mock
 
 import pytest
@@ -8,9 +11,11 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import TimedOut
 from homelab.model import GIB, ClusterStatus, ProxmoxHost, VolumeRow
 from homelab.model.recovery_step import StepKind
-from homelab.recovery.archive_streams import ArchiveStream
+from homelab.recovery.archive_streams import ArchiveStream, count_unpacked_bytes
 from homelab.recovery.room import count_kept_bytes, is_too_large, place_backups
 from homelab.recovery.surviving_copies import CopyKind, VmCopy
+from homelab.volume_backups.reader import ArchiveReader
+from support.fake_shell import FakeShell, done
 from unit.builders import HOST, STORAGE, config, node_config, vm
 from unit.contexts import context
 
@@ -18,7 +23,8 @@ BLOCKS = [node_config(number) for number in (1, 2, 3, 4)]
 NAME = "k3s-vm-pve3"
 SAVED = vm({"scsi0": "local-zfs:vm-107-disk-0,size=200G", "scsi1": "hdd:vm-107-disk-1,size=4T,backup=0"}).config
 ARCHIVE = VmCopy(CopyKind.BACKUP, "pve1", volume="local:backup/a.vma.zst", config=SAVED, size_bytes=100 * GIB)
-"""It is expected to take 118 GiB, so a pool of 300 GiB needs 148 GiB free."""
+"""It has 118 GiB when unpacked, so a pool of 300 GiB needs 148 GiB free."""
+COUNTED = done(f"Welcome to pve1\n{118 * GIB}\n")
 NAS = STORAGE._replace(name="nas", kind="nfs", content=frozenset({"backup"}), is_shared=True)
 
 
@@ -26,7 +32,7 @@ def pool(free_gib, name=STORAGE.name, **changes):
     return STORAGE._replace(name=name, free_bytes=free_gib * GIB, total_bytes=300 * GIB, **changes)
 
 
-def home(first, second):
+def home(first, second, counted=COUNTED):
     """Return the context of two hosts with these storages, or with an error in their place."""
 
     def list_storages(host):
@@ -36,6 +42,8 @@ def home(first, second):
         return storages
 
     pve = Mock(Proxmox, **{"storages.side_effect": list_storages, "host.return_value": HOST})
+    pve.links = dict.fromkeys(("pve1", "pve2"))
+    pve.root.return_value = FakeShell(lambda *_: counted)
     pve.storage_settings.return_value = [{"storage": "local", "path": "/var/lib/vz"}]
     hosts = tuple(ProxmoxHost(f"pve{n}", f"192.0.2.{n}", is_online=n < 3, is_local=False) for n in (1, 2, 3, 4))
     return context(pve, config=config(*BLOCKS), cluster=ClusterStatus(hosts, is_quorate=True))
@@ -81,6 +89,71 @@ def test_host_that_cannot_get_the_archive_is_no_place():
     placed, shortages = place(home([pool(10)], [pool(290)]), ARCHIVE._replace(volume="pbs:backup/vm/107/2037"))
 
     assert (placed.host, len(shortages)) == ("pve1", 1)
+
+
+def test_archive_is_not_read_if_its_disks_would_fit_when_full():
+    run = home([pool(230)], [])
+
+    assert (place(run)[1], run.pve.root.called) == ([], False)
+
+
+def test_small_archive_of_logs_goes_where_they_fit_and_is_read_once_on_its_own_host():
+    run = home([pool(140), pool(100, "other")], [pool(150)])
+
+    copy, shortages = place(run, ARCHIVE._replace(size_bytes=GIB))
+
+    assert (copy.host, shortages) == ("pve2", [])
+    run.pve.root.assert_called_once_with("pve1")
+    assert run.pve.root.return_value.commands == ["bash -o pipefail -c 'zstd -dc /var/lib/vz/dump/a.vma.zst | wc -c'"]
+
+
+def test_archive_that_cannot_be_counted_may_fill_its_disks():
+    run = home([pool(229)], [], counted=done("4096\n", "zstd: data corruption detected", exit_code=1))
+
+    _, (shortage,) = place(run)
+
+    assert (shortage.kind, "may take 200 GiB" in shortage.text) == (StepKind.RISK, True)
+
+
+@pytest.mark.parametrize(("cut_bytes", "expected"), [(0, 100_000), (20, None)], ids=["whole", "cut off"])
+def test_real_shell_counts_an_archive_with_an_odd_name_unless_it_is_damaged(tmp_path, cut_bytes, expected):
+    def run_here(line, _input):
+        result = subprocess.run(shlex.split(line), capture_output=True, text=True, check=False, cwd=tmp_path)
+        return done(result.stdout, result.stderr, result.returncode)
+
+    name = 'it\'s $(a) `b` "c"; *.vma.gz'
+    packed = gzip.compress(b"log\n" * 25_000)
+    (tmp_path / "dump").mkdir()
+    (tmp_path / "dump" / name).write_bytes(packed[: len(packed) - cut_bytes])
+    run = home([], [])
+    run.pve.storage_settings.return_value = [{"storage": "local", "path": str(tmp_path)}]
+    run.pve.root.return_value = FakeShell(run_here)
+
+    assert count_unpacked_bytes(ArchiveReader(run), "pve1", f"local:backup/{name}") == expected
+
+
+def test_uncompressed_archive_takes_its_own_size():
+    run = home([pool(130)], [])
+
+    assert (place(run, ARCHIVE._replace(volume="local:backup/a.vma"))[1], run.pve.root.called) == ([], False)
+
+
+@pytest.mark.parametrize(("free_gib", "shortage_count"), [(12, 1), (13, 0)])
+def test_small_pool_keeps_room_for_a_new_os_disk(free_gib, shortage_count):
+    copy = ARCHIVE._replace(volume="local:backup/a.vma", size_bytes=5 * GIB)
+
+    assert len(place(home([pool(free_gib)._replace(total_bytes=20 * GIB)], []), copy)[1]) == shortage_count
+
+
+def test_disks_of_unknown_size_are_not_taken_to_fit():
+    assert len(place(home([pool(147)], []), ARCHIVE._replace(config=None))[1]) == 1
+
+
+def test_first_backup_is_counted_too_once_a_second_one_needs_the_room_of_its_empty_blocks():
+    backups = {NAME: ARCHIVE._replace(volume="local:backup/b.vma.zst"), "k3s-vm-pve4": ARCHIVE}
+
+    assert place_backups(home([pool(266)], []), BLOCKS, backups)[1] == []
+    assert len(place_backups(home([pool(265)], []), BLOCKS, backups)[1]) == 1
 
 
 def test_small_disks_need_no_more_than_their_size():
@@ -151,3 +224,10 @@ def test_chosen_backup_is_too_large_only_if_that_is_certain(storage, volume, is_
     archive = VolumeRow(volume, "backup", 200 * GIB, 107)
 
     assert is_too_large(home([pool(100)], []), "pve1", storage, archive) is is_certain
+
+
+@pytest.mark.parametrize(("free_gib", "is_refused"), [(147, True), (148, False)])
+def test_chosen_backup_is_judged_by_its_unpacked_size(free_gib, is_refused):
+    archive = VolumeRow("local:backup/a.vma.zst", "backup", GIB, 107)._replace(host="pve1")
+
+    assert is_too_large(home([pool(free_gib)], []), "pve1", "local-zfs", archive) is is_refused

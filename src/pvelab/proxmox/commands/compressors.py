@@ -1,9 +1,10 @@
-"""zstd, gzip and lzop, which only test and unpack the archives of VMs."""
+"""zstd, gzip and lzop, which only test and unpack the archives of VMs, and wc, which measures them."""
 
 from __future__ import annotations
 
 from pvelab.network.machines import Process, UsageError, read_options
 from pvelab.proxmox.rules import backups
+from pvelab.proxmox.state import World
 
 ENDINGS = {"zstd": ".zst", "gzip": ".gz", "lzop": ".lzo"}
 
@@ -28,4 +29,14 @@ async def decompress(program: str, process: Process) -> int:
         raise UsageError(f"{name}: data corruption detected")
     if "-t" not in options:
         process.out += content.as_stream(compression="")
+    return 0
+
+
+async def wc(world: World, process: Process) -> int:
+    """wc -c. An archive takes as long to come through the pipe as to be copied."""
+    if list(process.argv[1:]) != ["-c"]:
+        raise UsageError("pvelab implements only -c, of the standard input")
+    size_bytes = backups.from_stream(await process.read()).size_bytes
+    await world.clock.take(size_bytes / world.timings.import_bytes_per_s)
+    process.print(str(size_bytes))
     return 0

@@ -172,6 +172,20 @@ def test_archive_of_any_compression_is_restored_from_its_reader(lab, pve2, compr
     assert pve2.qemu(200).config.get()["name"] == "house"
 
 
+def test_logs_shrink_in_an_archive_and_take_their_full_size_again_in_a_pipe_and_a_restore(lab, pve2):
+    lab.fault("disks-filled", vmid=100, gib=40, shrinks_by=10)
+    lab.shell("pve2", "vzdump 100 --compress zstd")
+    (row,) = pve2.storage("local").content.get(content="backup")
+    before_gib = free_gib(pve2, "local-zfs")
+
+    counted = lab.shell("pve2", "zstd -dc /var/lib/vz/dump/* | wc -c")
+    lab.shell("pve2", f"qmrestore {row['volid']} 200")
+
+    assert (row["size"] // GIB, int(counted) // GIB, before_gib - free_gib(pve2, "local-zfs")) == (4, 40, 40)
+    with pytest.raises(SeedFailed, match="pvelab implements only -c"):
+        lab.shell("pve2", "echo | wc -l")
+
+
 @pytest.mark.parametrize("verified", [0, 1])
 def test_damaged_backup_shows_its_configuration_and_cannot_be_restored(lab, pve2, verified):
     lab.shell("pve2", "vzdump 100 --compress zstd")
