@@ -13,7 +13,7 @@ from homelab.k3s_manager.workloads.local_data import (
     STORAGE_SYSTEM_DIRS,
     Labels,
     claim_of,
-    list_nodes_of,
+    list_homes,
     place_pods,
     volume_path,
 )
@@ -62,10 +62,7 @@ def find_app_data(
     `workloads` show the host paths of the apps that have no pod now, such as a CronJob.
     """
     placed = place_pods(nodes, pods, volumes, workloads)
-    users = defaultdict(set)
-    for pod in (pod for pod in placed if not pod.template_of):
-        for claim in pod.claims:
-            users[claim].add(pod.node)
+    users = [pod for pod in placed if pod.claims and not pod.template_of]
 
     found = defaultdict(list)
     for volume in sorted(volumes, key=claim_of):
@@ -76,7 +73,7 @@ def find_app_data(
         item = AppData(
             f"the volume {claim}", volume_path(volume), created_at, is_volume=True, driver=_get_driver(volume)
         )
-        homes = (users[claim] or list_nodes_of(volume, nodes)) if _is_local(volume) else []
+        homes = list_homes(volume, nodes, users) if _is_local(volume) else []
         for home in homes or [NO_NODE]:
             found[home].append(item)
 

@@ -6,6 +6,7 @@ import pytest
 
 from pvelab.lab import Arrival, Lab
 from support.clock import SteppingClock
+from support.scenarios import app_volumes
 from support.scenarios.harness import Homelab, with_two_disks_and_one
 from support.scenarios.interruptions import killed
 from support.scenarios.leaving_members import AGENT, Document, a_pod, a_replica
@@ -205,6 +206,25 @@ def test_no_other_option_allows_data_loss(lab: Lab, homelab: Homelab, option: st
     assert f"cannot rebuild VM {AGENT} (vmid=102): data that exists only on this VM" in run.err
     assert "host path /srv/library (pod default/plex)" in run.err
     assert uuids(lab) == there
+
+
+def test_volume_that_fits_several_nodes_keeps_only_the_vm_of_its_pod(lab: Lab, homelab: Homelab) -> None:
+    lab.reset("healthy")
+    source = {"local": {"path": "/srv/db"}} | app_volumes.pin("k3s-vm-pve2", AGENT)
+    volume = a_volume()
+    volume["spec"] = {"claimRef": {"namespace": "default", "name": "db"}} | source
+    create(lab, volume)
+    create(
+        lab, a_replica("db") | {"spec": app_volumes.describe_pod(AGENT, {"persistentVolumeClaim": {"claimName": "db"}})}
+    )
+    for name in ("k3s-vm-pve2", AGENT):
+        lab.shell(name, "mkdir -p /srv/db")
+
+    refused = homelab.delete("pve3", "102", "--yes")
+    other = homelab.delete("pve2", "101", "--yes")
+
+    assert (refused.exit_code, "default/db" in refused.err) == (1, True), refused.text
+    assert (other.exit_code, sorted(lab.snapshot()["vms"])) == (0, [100, 102]), other.text
 
 
 def test_manual_deletion_needs_the_same_data_loss_consent(lab: Lab, homelab: Homelab) -> None:

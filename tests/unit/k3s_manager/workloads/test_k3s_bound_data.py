@@ -23,6 +23,7 @@ from homelab.k3s_manager.workloads.local_data import (
 )
 from homelab.model import DeletionRisks
 from homelab.planning.specification.data_disk import MOUNTED_DIRS
+from homelab.volume_backups.app_data import find_app_data
 
 HOST = "kubernetes.io/hostname"
 NODES = {"a": {HOST: "a", "zone": "pve1"}, "b": {HOST: "b", "zone": "pve2"}, "c": {HOST: "c", "zone": "pve2"}}
@@ -77,6 +78,7 @@ def at(path: str) -> dict[str, Any]:
 
 
 CLAIM = {"name": "data", "persistentVolumeClaim": {"claimName": "data-pvc-1"}}
+ON_A_OR_B = {"local": {"path": "/srv/db"}, "nodeAffinity": on("a", "b")}
 
 
 def test_node_local_volume_is_named_by_its_claim() -> None:
@@ -125,8 +127,42 @@ def test_local_volume_without_affinity_is_located_by_its_pod() -> None:
     anywhere = volume(hostPath={"path": "/srv/db"})
 
     assert bound_to("a", NODES, [anywhere], [pod(CLAIM)]) == ("default/data-pvc-1 (volume pvc-1, local-path)",)
-    assert bound_to("a", NODES, [anywhere], [pod()]) == ()
+    assert bound_to("a", NODES, [anywhere], [pod(), pod(CLAIM, node="b")]) == ()
     assert bound_to("a", NODES, [volume(nfs={"path": "/srv"})], [pod(CLAIM)]) == ()
+
+
+@pytest.mark.parametrize(
+    ("source", "pods", "homes"),
+    [
+        pytest.param(ON_A_OR_B, [pod(CLAIM)], "a", id="its pod shows where it is"),
+        pytest.param(ON_A_OR_B, [], "ab", id="without a pod, it may be on any node that fits"),
+        pytest.param({"hostPath": {"path": "/srv/db"}}, [], "abc", id="all nodes fit"),
+    ],
+)
+def test_guard_and_backups_agree_on_a_volume_that_fits_several_nodes(source, pods, homes: str) -> None:
+    volumes = [volume(**source)]
+
+    assert "".join(name for name in NODES if bound_to(name, NODES, volumes, pods)) == homes
+    assert "".join(find_app_data(NODES, volumes, pods)) == homes
+
+
+@pytest.mark.parametrize(
+    ("finding", "with_pod", "without_pod"),
+    [
+        (None, True, True),
+        (PathKind.DIRECTORY, True, True),
+        (PathKind.SYSTEM, True, True),
+        (PathKind.MISSING, True, False),
+        (PathKind.NETWORK_SHARE, False, False),
+    ],
+)
+def test_disk_decides_whether_a_volume_that_fits_several_nodes_is_data(finding, with_pod, without_pod) -> None:
+    def counts(source: dict[str, Any], *pods: dict[str, Any]) -> bool:
+        data = data_on("a", NODES, [volume(**source)], pods)
+        return bool(filter_confirmed(data, {"/srv/db": finding} if finding else {}))
+
+    assert (counts(ON_A_OR_B, pod(CLAIM)), counts(ON_A_OR_B)) == (with_pod, without_pod)
+    assert counts(ON_A_OR_B | {"nodeAffinity": on("a")})
 
 
 @pytest.mark.parametrize(
@@ -173,7 +209,10 @@ def test_pod_that_waits_for_this_node_alone_has_its_files_here(spec: dict[str, A
     waiting = pod(at("/srv/media"), CLAIM, phase="Pending", node="", **spec)
     of_host = volume(hostPath={"path": "/srv/db"})
 
-    assert len(bound_to("a", NODES, [of_host], [waiting])) == 2 * counts
+    found = data_on("a", NODES, [of_host], [waiting])
+    is_undecided = not (counts or "nodeSelector" in spec)  # no pod shows where the volume is
+
+    assert [item.is_presumed for item in found] == [False, False] * counts + [True] * is_undecided
 
 
 @pytest.mark.parametrize(
