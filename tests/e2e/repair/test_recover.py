@@ -367,8 +367,11 @@ def test_store_that_proxmox_no_longer_knows_is_brought_back_for_its_archive(lab,
     name, store = "k3s-vm-pve2", "homelab-local-zfs-pve2"
     lab.shell("pve2", f"bash -c : make_store.sh create zfspool rpool/data 50000 {store} /mnt/pve/{store} pve2")
     with_photo(lab, name)
+    assert home().exit_code == 0  # this computer now knows the VM, so a run could replace it
     lab.shell("pve2", f"vzdump 101 --storage {store}; qm stop 101; qm destroy 101; pvesm remove {store}")
     wait_five_minutes(lab)
+    plain = home()
+    assert (plain.exit_code, "recover" in plain.err, 101 in lab.snapshot()["vms"]) == (3, True, False), plain.text
     assert f"first brings back their storage {store}" in home("recover", "--dry-run").out
     declined = home.typing("n\n", "recover")
     assert (declined.exit_code, f"Brought back the storage {store}" in declined.out) == (1, True), declined.text

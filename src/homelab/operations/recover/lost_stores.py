@@ -37,11 +37,8 @@ def bring_back(context: Context, *, is_forced: bool) -> bool:
 
 
 def _list_hidden(archives: ArchiveReader, host: str) -> Iterator[Store]:
-    """Yield the host's stores that have a volume, but no active storage."""
+    """Yield the host's stores that Proxmox cannot read, and warn if that cannot be told."""
     try:
-        active = {storage.name for storage in archives.list_storages(host)}
-        for store in archives.list_stores(host):
-            if store.name not in active and stores.has_volume(archives, store):
-                yield store
+        yield from stores.list_hidden(archives, host)
     except Failed as error:
         archives.context.report.warn(Problem(f"cannot look for nightly backups in the pools of {host}", str(error)))
