@@ -7,9 +7,7 @@ from homelab.clients.proxmox import backups
 from homelab.clients.proxmox.client import Proxmox
 from homelab.context import Context
 from homelab.errors import Failed, Problem, run_hint
-from homelab.model import (
-    VmSpec,
-)
+from homelab.model import VmSpec
 from homelab.planning.advice.backup_jobs import describe_pruning
 
 logger = logging.getLogger(__name__)

@@ -3,11 +3,7 @@
 from homelab import network_validator
 from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import or_none
-from homelab.model import (
-    NodePlan,
-    VmSize,
-    VmSpec,
-)
+from homelab.model import NodePlan, VmSize, VmSpec
 from homelab.model.settings import NodeConfig
 from homelab.planning.specification import data_disk, name_servers, values, vm_spec
 

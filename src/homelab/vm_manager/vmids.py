@@ -7,9 +7,7 @@ from dataclasses import dataclass, field
 from homelab.clients.proxmox import backups
 from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import NodeFailed, join_hints, or_none, run_hint
-from homelab.model import (
-    VmSpec,
-)
+from homelab.model import VmSpec
 from homelab.vm_manager.preflight.storage import accepts_vm_disks
 
 VMID_TRIES = 20

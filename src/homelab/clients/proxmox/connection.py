@@ -7,13 +7,7 @@ from typing import Any, TypeVar
 
 from homelab.clients.proxmox.api_transport import ApiTransport
 from homelab.clients.proxmox.ssh_transport import SshTransport
-from homelab.clients.proxmox.transport import (
-    ApiBusy,
-    Params,
-    TargetUnreachable,
-    Upload,
-    parse_node,
-)
+from homelab.clients.proxmox.transport import ApiBusy, Params, TargetUnreachable, Upload, parse_node
 from homelab.errors import FORBIDDEN, ChangedIdentity, Problem, Refused, Unreachable, join_hints, run_hint
 from homelab.model.settings import Via
 

@@ -2,9 +2,7 @@
 
 from typing import Any
 
-from homelab.clients.proxmox.parsers import (
-    AgentInterface,
-)
+from homelab.clients.proxmox.parsers import AgentInterface
 from homelab.runtime import safe_json
 
 LIST_INTERFACES = ("ip", "-j", "address", "show")

@@ -3,16 +3,8 @@
 from collections.abc import Iterable
 
 from homelab.clients.proxmox.queries import ProxmoxQueries
-from homelab.errors import (
-    Failed,
-    HomelabError,
-    NotThere,
-)
-from homelab.model import (
-    CREATE_TASKS,
-    TaskRow,
-    VmRow,
-)
+from homelab.errors import Failed, HomelabError, NotThere
+from homelab.model import CREATE_TASKS, TaskRow, VmRow
 
 GONE = "(gone)"
 OfflineVms = dict[str, tuple[VmRow, ...] | HomelabError]

@@ -4,30 +4,15 @@ from homelab.clients.certificates import hash_public_key
 from homelab.clients.proxmox import parsers
 from homelab.clients.proxmox.errors import NO_QUORUM
 from homelab.clients.proxmox.interfaces import LIST_INTERFACES, is_link_local, parse_interfaces
-from homelab.clients.proxmox.parsers import (
-    expect_list,
-    expect_object,
-    get_int,
-    get_text,
-)
+from homelab.clients.proxmox.parsers import expect_list, expect_object, get_int, get_text
 from homelab.clients.proxmox.queries.routes import Routes
 from homelab.clients.proxmox.ssh_transport import node_command_error
 from homelab.clients.proxmox.tls import parse_fingerprints
 from homelab.clients.proxmox.transport import Params
 from homelab.clients.ssh import checked
 from homelab.clients.ssh.shell import Shell
-from homelab.errors import (
-    NodeFailed,
-    Refused,
-    run_hint,
-)
-from homelab.model import (
-    CONSOLE_TASKS,
-    BridgeState,
-    HostStatus,
-    ProxmoxHost,
-    TaskRow,
-)
+from homelab.errors import NodeFailed, Refused, run_hint
+from homelab.model import CONSOLE_TASKS, BridgeState, HostStatus, ProxmoxHost, TaskRow
 
 ROOT_CA = "pve-root-ca.pem"
 

@@ -6,19 +6,11 @@ from functools import partial
 from typing import Any
 
 from homelab.clients.proxmox.connection import NodeConnection
-from homelab.clients.proxmox.parsers import (
-    expect_object,
-    get_int,
-    get_text,
-)
+from homelab.clients.proxmox.parsers import expect_object, get_int, get_text
 from homelab.clients.proxmox.queries.routes import Routes
 from homelab.clients.proxmox.transport import Params
-from homelab.errors import (
-    or_none,
-)
-from homelab.model import (
-    TagRules,
-)
+from homelab.errors import or_none
+from homelab.model import TagRules
 
 PERMISSIONS_CACHE_S = 60.0
 """Long enough for a plan and the creation that follows it. See also `watching_permissions`."""

@@ -7,20 +7,10 @@ from typing import Any, TypeVar, cast
 from homelab.clients.proxmox import parsers
 from homelab.clients.proxmox.connection import NodeConnection
 from homelab.clients.proxmox.errors import lacks_cluster_files
-from homelab.clients.proxmox.parsers import (
-    expect_list,
-)
+from homelab.clients.proxmox.parsers import expect_list
 from homelab.clients.proxmox.ssh_transport import SshTransport
 from homelab.clients.proxmox.transport import Params, TargetUnreachable, parse_node
-from homelab.errors import (
-    ChangedIdentity,
-    HomelabError,
-    NoNodeReached,
-    Refused,
-    Unreachable,
-    or_none,
-    run_hint,
-)
+from homelab.errors import ChangedIdentity, HomelabError, NoNodeReached, Refused, Unreachable, or_none, run_hint
 from homelab.runtime.clock import Clock
 
 NOT_IMPLEMENTED = 501

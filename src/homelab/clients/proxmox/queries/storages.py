@@ -7,25 +7,11 @@ from typing import Any
 
 from homelab.clients.proxmox import backup_dates, parsers
 from homelab.clients.proxmox.errors import is_unknown_storage
-from homelab.clients.proxmox.parsers import (
-    expect_list,
-    expect_object,
-    get_bool,
-    get_int,
-    get_text,
-)
+from homelab.clients.proxmox.parsers import expect_list, expect_object, get_bool, get_int, get_text
 from homelab.clients.proxmox.queries.permissions import PermissionQueries
 from homelab.clients.proxmox.transport import Params
-from homelab.errors import (
-    FORBIDDEN,
-    Failed,
-    Refused,
-)
-from homelab.model import (
-    StorageState,
-    VmConfig,
-    VolumeRow,
-)
+from homelab.errors import FORBIDDEN, Failed, Refused
+from homelab.model import StorageState, VmConfig, VolumeRow
 
 STORAGES_TIMEOUT_S = 120
 """Proxmox tries each NFS and CIFS share in turn, for up to 10 s each."""

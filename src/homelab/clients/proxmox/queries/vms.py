@@ -20,16 +20,8 @@ from homelab.clients.proxmox.queries.routes import Routes, Value
 from homelab.clients.proxmox.ssh_transport import node_command_error
 from homelab.clients.proxmox.transport import Params
 from homelab.clients.ssh import checked
-from homelab.errors import (
-    Failed,
-)
-from homelab.model import (
-    Resources,
-    VmConfig,
-    VmFacts,
-    VmRow,
-    VmStatus,
-)
+from homelab.errors import Failed
+from homelab.model import Resources, VmConfig, VmFacts, VmRow, VmStatus
 from homelab.model.proxmox import ABANDONED_NAME
 from homelab.runtime.thread_pool import ThreadPool
 
