@@ -1,5 +1,6 @@
 """`homelab move` takes a VM to another host, and leaves it running on one of the two whatever goes wrong."""
 
+import json
 import re
 import shutil
 from datetime import datetime
@@ -7,6 +8,7 @@ from datetime import datetime
 import pytest
 from dotenv import dotenv_values
 
+from support.recipe import recipe
 from support.scenarios import world
 from support.scenarios.interruptions import killed
 from support.scenarios.long_waits import with_sparse_polling
@@ -205,6 +207,22 @@ def test_vm_that_does_not_start_on_its_new_host_gets_a_way_back(lab, run):
 
     assert back.exit_code == 0, back.text
     assert_in_service(lab, "pve3")
+
+
+def test_least_privilege_token_moves_a_vm_with_the_help_of_root_unless_only_the_api_may_be_used(lab, homelab):
+    *lines, last = recipe(lab.spec.pve_version)
+    for line in lines:
+        lab.shell("pve1", line)
+    made = json.loads(lab.shell("pve1", f"{last} --output-format json"))
+    token = f"{made['full-tokenid']}={made['value']}"
+
+    refused = homelab(*MOVE, "--via", "api", API_TOKEN=token)
+    assert (refused.exit_code, "lacks Datastore.Audit" in refused.text) == (1, True), refused.text
+    assert_in_service(lab, "pve3")
+
+    moved = homelab(*MOVE, API_TOKEN=token, PROXMOX_CA_BUNDLE=None)
+    assert moved.exit_code == 0, moved.text
+    assert_in_service(lab, "pve1")
 
 
 def test_vm_starts_although_env_cannot_be_written(lab, run, settings):

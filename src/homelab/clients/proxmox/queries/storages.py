@@ -111,8 +111,7 @@ class StorageQueries(PermissionQueries):
         return self._cached(read, "backup", volume, max_age_s=math.inf)
 
     def _volume_attributes(self, node: str, volume: str) -> Mapping[str, Any]:
-        storage = volume.partition(":")[0]
-        return expect_object(self._read(node, f"/nodes/{node}/storage/{storage}/content/{volume}"), "volume")
+        return expect_object(self._read(node, _format_volume_path(node, volume)), "volume")
 
     def disk_bytes(self, node: str, volume: str) -> int:
         """Return the virtual disk size of an image, or 0 if Proxmox reports only the file size."""
@@ -121,8 +120,17 @@ class StorageQueries(PermissionQueries):
         return get_int(attributes, "size", 0) if is_disk else 0
 
     def allocated_bytes(self, node: str, volume: str) -> int:
-        """Return the space that a volume occupies, or 0 on a storage that does not report it, such as LVM."""
-        return get_int(self._volume_attributes(node, volume), "used", 0)
+        """Return the space that a volume occupies, or 0 on a storage that does not report it, such as LVM.
+
+        If the token lacks Datastore.Audit, which is optional, it is read as root over SSH.
+        """
+        try:
+            attributes = self._volume_attributes(node, volume)
+        except Refused as error:
+            if not (error.status == FORBIDDEN and self.link(node).may_fall_back_to_root and self.has_root(node)):
+                raise
+            attributes = expect_object(self.root(node).call("GET", _format_volume_path(node, volume)), "volume")
+        return get_int(attributes, "used", 0)
 
     def zvol_written_bytes(self, node: str, volume: str) -> int:
         """Return the exact amount of data on a ZFS volume, after compression. Return 0 for any other volume."""
@@ -130,6 +138,10 @@ class StorageQueries(PermissionQueries):
             return 0
         attributes = self._volume_attributes(node, volume)
         return get_int(attributes, "used", 0) if get_text(attributes, "path").startswith("/dev/zvol/") else 0
+
+
+def _format_volume_path(node: str, volume: str) -> str:
+    return f"/nodes/{node}/storage/{volume.partition(':')[0]}/content/{volume}"
 
 
 def _filter_disks(rows: Sequence[VolumeRow], vmid: int) -> tuple[VolumeRow, ...]:
