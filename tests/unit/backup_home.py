@@ -149,6 +149,9 @@ class BackupHome:
         pve.storages.side_effect = lambda host: answer(self.storages[host])
         pve.storage_settings.return_value = [{"storage": name, **options} for name, options in SETTINGS.items()]
         pve.storage_content.side_effect = lambda host, name, **_: answer(self._find_content(host, name))
+        pve.list_guest_disks.side_effect = lambda host, name: [
+            row for row in pve.storage_content(host, name) if row.content in ("images", "rootdir")
+        ]
         pve.disks.side_effect = lambda _host, listing, *_: answer(DISKS.get(listing, FORBIDDEN))
         pve.backup_config.side_effect = lambda _host, name: self.saved_configs.get(name, self.vm.config)
         pve.backup_jobs.side_effect = lambda: parse_backup_jobs(answer(self.jobs))

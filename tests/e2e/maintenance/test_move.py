@@ -1,6 +1,5 @@
 """`homelab move` takes a VM to another host, and leaves it running on one of the two whatever goes wrong."""
 
-import json
 import re
 import shutil
 from datetime import datetime
@@ -8,7 +7,7 @@ from datetime import datetime
 import pytest
 from dotenv import dotenv_values
 
-from support.recipe import recipe
+from support.recipe import create_token
 from support.scenarios import world
 from support.scenarios.interruptions import killed
 from support.scenarios.long_waits import with_sparse_polling
@@ -210,11 +209,7 @@ def test_vm_that_does_not_start_on_its_new_host_gets_a_way_back(lab, run):
 
 
 def test_least_privilege_token_moves_a_vm_with_the_help_of_root_unless_only_the_api_may_be_used(lab, homelab):
-    *lines, last = recipe(lab.spec.pve_version)
-    for line in lines:
-        lab.shell("pve1", line)
-    made = json.loads(lab.shell("pve1", f"{last} --output-format json"))
-    token = f"{made['full-tokenid']}={made['value']}"
+    token = create_token(lab)
 
     refused = homelab(*MOVE, "--via", "api", API_TOKEN=token)
     assert (refused.exit_code, "lacks Datastore.Audit" in refused.text) == (1, True), refused.text

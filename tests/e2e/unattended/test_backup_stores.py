@@ -1,11 +1,13 @@
 """A library that has outgrown `local` is backed up into a store in a thin pool, and the guests there come first."""
 
 import json
+import re
 
 import pytest
 
 from support import library
 from support.homes import fill_thin_pool
+from support.recipe import create_token
 from support.scenarios.nights import pass_nights
 
 NAME = "k3s-vm-pve2"
@@ -54,6 +56,18 @@ def test_large_library_gets_a_store_that_gives_way_to_the_guests_and_outlasts_th
     run = home.must("schedule", "--off")
     assert f"The storage {STORE}, which homelab has added for backups, stays and takes 8" in run.text
     assert "lvremove -y pve/homelab-backups-data" in run.text
+
+
+def test_store_leaves_the_guests_their_promised_room_although_the_token_cannot_see_their_disks(lab, home):
+    def read_room():
+        return re.search(r"may take another\s+([\d.]+)\s+GiB", home.must("status", "--details").out)[1]
+
+    pass_nights(home)
+    room = read_room()
+
+    home.set(API_TOKEN=create_token(lab))
+
+    assert read_room() == room
 
 
 def test_store_that_a_reinstalled_host_has_lost_returns_but_not_one_that_the_owner_has_removed(lab, home):

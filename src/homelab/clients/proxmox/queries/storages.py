@@ -3,6 +3,7 @@
 import math
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from homelab.clients.proxmox import backup_dates, parsers
@@ -15,6 +16,7 @@ from homelab.model import StorageState, VmConfig, VolumeRow
 
 STORAGES_TIMEOUT_S = 120
 """Proxmox tries each NFS and CIFS share in turn, for up to 10 s each."""
+GUEST_CONTENT = frozenset({"images", "rootdir"})
 
 
 class StorageQueries(PermissionQueries):
@@ -45,6 +47,19 @@ class StorageQueries(PermissionQueries):
         params: Params = {key: value for key, value in (("content", content), ("vmid", vmid)) if value}
         rows = parsers.parse_volumes(self._read(node, f"/nodes/{node}/storage/{storage}/content", params), storage)
         return tuple(backup_dates.correct(row, self._clock.now()) if row.content == "backup" else row for row in rows)
+
+    def list_guest_disks(self, node: str, storage: str) -> list[VolumeRow]:
+        """Return the disks of all VMs and containers on a storage.
+
+        Proxmox hides them from a token that lacks Datastore.Audit. They are then read as root over SSH, if that works.
+        """
+        rows = self.storage_content(node, storage)
+        may_be_hidden = self._token_links() and not any(row.content in GUEST_CONTENT for row in rows)
+        with suppress(Failed):  # without root, no backup is written either
+            if may_be_hidden and "Datastore.Audit" not in self.granted(f"/storage/{storage}", node=node):
+                answer = self._any_root().call("GET", f"/nodes/{node}/storage/{storage}/content")
+                rows = parsers.parse_volumes(answer, storage)
+        return [row for row in rows if row.content in GUEST_CONTENT]
 
     def list_vm_disks(self, node: str, storage: str, vmid: int) -> tuple[VolumeRow, ...] | None:
         """Return the disks with this VMID on a storage, even if the VM was deleted. Return None if they may be hidden.
