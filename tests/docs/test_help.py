@@ -1,18 +1,21 @@
 """`homelab help` shows the manual in 80 columns, and answers a question from the words that a user would try."""
 
 import re
-import sqlite3
 import sys
 
 import pytest
 
 from homelab.cli.commands.help.pages import Section, read_page, read_sections
 from homelab.cli.commands.help.search import search
+from homelab.cli.commands.help.words import extract_terms
 from homelab.cli.help_topics import TOPICS
 from homelab.config.keys import NAMES
 from homelab.main import main
 from homelab.runtime.invocation import cite_help
 from support.manual import MANUAL, SOURCE
+
+MAX_SEARCH_WORDS = 650
+"""Each search term also draws questions away from other sections. Prefer a better heading, or a synonym."""
 
 
 @pytest.fixture
@@ -172,6 +175,22 @@ def test_questions_that_the_manual_quotes_get_the_right_answer_first(show):
         ("difference between recover and restore", "Which command"),
         ("migrate a vm to my new host", "Move a VM to another host"),
         ("two servers are on the same host", "Get back to three hosts"),
+        ("how far back can I go", "Retention"),
+        ("how do I point the backups at my nfs share", "Add a USB disk"),
+        ("where do the nightly backups end up", "Where the backups are stored"),
+        ("I have 300 GB of photos, will they fit in the backup", "How much data fits"),
+        ("when was the last backup", "Check the cluster"),
+        ("run the backup now", "Back up the volumes now"),
+        ("upload backups to google drive", "Keep an off-site copy"),
+        ("I overwrote a config file and need yesterday's version", "Get a deleted file"),
+        ("one of my three mini pcs won't power on anymore", "A host is dead"),
+        ("the nvme with my vms failed", "A drive or SSD has died"),
+        ("my single server's boot drive died and I reinstalled proxmox", "Recover your only host"),
+        ("I destroyed the vm in the proxmox gui by accident", "I deleted a VM"),
+        ("delete a worker", "Remove a VM"),
+        ("a friend gave me another server, how do I add it", "Scenario 3"),
+        ("go from one host to three", "Grow from one host"),
+        ("I want to sell one of my machines", "Retire a host"),
     ],
 )
 def test_question_in_an_owners_words_finds_its_section_first(show, question, title):
@@ -230,6 +249,79 @@ def test_rule_of_the_ranking(question, worse, better):
     assert search(sections, question)[0].title == better[0]
 
 
+def rank(question, *sections):
+    return [section.title for section in search([Section("k3s", 2, *section) for section in sections], question)]
+
+
+def test_search_term_counts_more_than_the_text():
+    assert rank("fuse", ("One", "Text. Fuse."), ("Two", "Text.", "fuse"), ("Three", "Text.")) == ["Two", "One"]
+
+
+def test_search_term_that_a_question_has_in_full_wins_over_the_same_words_in_others():
+    scattered = ("One", "Text.", "full pool, backup job")
+    whole = ("Two", "Text.", "pool job, backup full")
+
+    assert rank("a full nightly backup", scattered, whole) == ["Two", "One"]
+
+
+@pytest.mark.parametrize(
+    ("words", "meaning"),
+    [
+        ("My NUC won\u2019t turn on", "host dead"),
+        ("one of my three mini PCs died, what now?", "host dead"),
+        ("pve2's SSDs", "host disk"),
+        ("k3s-vm-pve2", "vm"),
+        ("a new server", "new host"),
+        ("my single mini pc", "only host"),
+        ("back my photos up", "backup file"),
+        ("get the pictures back", "restore file"),
+        ("roll it back", "rollback"),
+        ("switch them off", "disable"),
+        ("a Proxmox node", "host"),
+        ("stopped, stopping, copies, encryption", "stop stop copy encrypt"),
+    ],
+)
+def test_owners_words_have_the_terms_of_the_manual(words, meaning):
+    assert extract_terms(words) == extract_terms(meaning) != []
+
+
+@pytest.mark.parametrize(
+    ("words", "other"),
+    [
+        ("I deleted a VM", "delete a VM"),
+        ("what is not backed up", "what is backed up"),
+        ("--host-is-gone", "host is gone"),
+        ("my servers", "my hosts"),
+        ("homelab-local-lvm-pve1", "homelab local lvm host"),
+        ("a program", "a memory"),
+        ("error 100", "error 10"),
+    ],
+)
+def test_words_with_another_meaning_keep_other_terms(words, other):
+    assert extract_terms(words) != extract_terms(other)
+
+
+def test_search_terms_stand_below_a_heading_and_stay_few():
+    lines = [section.search_terms for section in read_sections() if section.search_terms]
+
+    assert len(lines) == MANUAL.count("<!--")
+    assert sum(len(line.split()) for line in lines) <= MAX_SEARCH_WORDS
+    assert [term for line in lines for term in line.split(", ") if not extract_terms(term)] == []
+
+
+def test_search_terms_find_their_own_section():
+    sections = list(read_sections())
+    with_terms = [section for section in sections if section.search_terms]
+
+    assert [one.title for one in with_terms if search(sections, one.search_terms)[0] != one] == []
+
+
+def test_no_reader_sees_the_search_terms():
+    texts = [*map(read_page, TOPICS), *(section.body for section in read_sections())]
+
+    assert [text for text in texts if "<!--" in text] == []
+
+
 def test_every_section_that_a_message_cites_opens(show):
     cited = re.findall(r"""cite_help\(["'](.+?)["']\)""", SOURCE)
     assert len(cited) == len(re.findall(r"(?<!def )(?<!invocation\.)cite_help\(", SOURCE)) > 0
@@ -257,7 +349,9 @@ def test_every_link_becomes_a_command_with_a_topic_or_the_title_of_one_section(m
     [
         pytest.param("readme", "(see `homelab help I have only one host`)", id="section of another page"),
         pytest.param("repairs", "(see `homelab help self-repair`)", id="whole page"),
-        pytest.param("a data disk is damaged", "(see `homelab help You have a Proxmox backup`)", id="same page"),
+        pytest.param(
+            "a data disk is damaged", "(see `homelab help Restore a whole VM from a Proxmox backup`)", id="same page"
+        ),
         pytest.param("first-month", '(see `homelab help "The virtual IP (VIP)"`)', id="title that needs quotes"),
         pytest.param("runbook", "If the repair fails, restore the VM. ", id="same page, which is shown"),
         pytest.param("readme", "(see `tests/README.md` in the repository)", id="file outside the manual"),
@@ -311,17 +405,8 @@ def test_start_of_a_word_is_found_if_no_whole_word_is(show):
     assert "slow fdatasync" in show("fdata")
 
 
-class WithoutFts5(sqlite3.Connection):
-    def execute(self, statement, *parameters):
-        return super().execute(statement.replace("fts5", "missing"), *parameters)
-
-
-@pytest.mark.parametrize("missing", ["sqlite3", "fts5"])
-def test_search_works_in_a_python_without_fts5(show, monkeypatch, missing):
-    if missing == "sqlite3":
-        monkeypatch.setitem(sys.modules, "sqlite3", None)
-    else:
-        monkeypatch.setattr(sqlite3, "connect", WithoutFts5)
+def test_search_works_in_a_python_without_sqlite(show, monkeypatch):
+    monkeypatch.setitem(sys.modules, "sqlite3", None)
 
     assert show("how do I pass through a gpu?").startswith("Pass through a GPU")
     assert "nothing in the manual matches" in show("xyzzy", exit_code=2)

@@ -15,7 +15,9 @@ _IMAGE = re.compile(r"^!\[.*\n", re.MULTILINE)
 _LOCAL_LINK = re.compile(r"\[([^\[\]]+)\]\((?!https:)([^)#]*)#?([^)]*)\)")
 """A link within the project: its label, its path and its anchor."""
 _HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
-_SECTION = re.compile(r"(#+) (.+)\n((?s:.*?))(?=^##+ |\Z)", re.MULTILINE)
+_SEARCH_TERMS = re.compile(r"<!-- search: (.+) -->\n")
+"""The line below a heading with words that a question may have, but the heading lacks. No reader sees it."""
+_SECTION = re.compile(rf"(#+) (.+)\n(?:{_SEARCH_TERMS.pattern})?((?s:.*?))(?=^##+ |\Z)", re.MULTILINE)
 _TABLE_ROW = re.compile(r"^\| (.+?) \| (.+) \|$", re.MULTILINE)
 _KEY = re.compile(r"((?:^#.*\n)+)(# )?(\w+?)(_1)?=(.*)\n$", re.MULTILINE)
 """A key of `.env.example`: its comment, the `# ` of an optional key, its name, a block's suffix, and its value."""
@@ -29,6 +31,7 @@ class Section(NamedTuple):
     level: int
     title: str
     body: str
+    search_terms: str = ""
 
 
 def find_page(topic: str) -> Path:
@@ -40,7 +43,7 @@ def find_page(topic: str) -> Path:
 
 def read_page(topic: str) -> str:
     """Return a page for a terminal, where a link to another page becomes the command that opens its target."""
-    return _replace_links(topic, is_shown_whole=True)
+    return _SEARCH_TERMS.sub("", _replace_links(topic, is_shown_whole=True))
 
 
 def read_sections() -> Iterator[Section]:
@@ -49,8 +52,8 @@ def read_sections() -> Iterator[Section]:
     Each row of the troubleshooting table and each key of `.env` is a section too.
     """
     for topic in TOPICS:
-        for marks, title, body in _SECTION.findall(_replace_links(topic, is_shown_whole=False)):
-            section = Section(topic, len(marks), title, body)
+        for marks, title, search_terms, body in _SECTION.findall(_replace_links(topic, is_shown_whole=False)):
+            section = Section(topic, len(marks), title, body, search_terms)
             if title not in _TABLES_OF_CONTENTS and (topic != RELEASE_NOTES or section.level == 1):
                 yield section
             if title == "Troubleshooting":

@@ -1,87 +1,91 @@
-"""Ranks the sections of the manual by how well they answer a question."""
+"""Ranks the sections of the manual by how well they answer a question.
 
+The ranking is a variant of BM25F. SQLite's FTS5 has BM25 too, but it cannot prefer a title or a search term that a
+question repeats in full, and some builds of Python lack it.
+"""
+
+import math
 import re
 from collections import Counter
-from collections.abc import Sequence
-from contextlib import closing, suppress
+from collections.abc import Mapping, Sequence
 from itertools import pairwise
+from typing import NamedTuple
 
 from homelab.cli.commands.help.pages import Section
+from homelab.cli.commands.help.words import extract_terms
 
-_FILLER = re.compile(
-    r"\w+['\u2019]t\b|['\u2019]\w+|\b(a|about|all|am|an|and|any|are|as|at|be|been|but|by|can|could|did|do|does|for|from"
-    r"|get|got|had|happens?|has|have|how|i|if|in|into|is|it|its|just|make|many|me|much|my|now|of|on|one|only|or"
-    r"|our|should|so|some|something|that|the|them|there|they|this|to|use|using|want|was|way|we|were|what|when|where"
-    r"|which|why|will|with|would|you|your)\b"
-)
-"""Words that say nothing about the subject. Many are rare in a manual, so they would count the most."""
+SUBJECT_COUNT = 4
+"""A term of the title or the search terms counts as often as this in the text. Repeats add ever less beyond it."""
+USUAL_TERM_COUNT = 100
+"""A match counts less in a longer text, and more in a shorter one."""
+PAIR_WEIGHT = 0.3
+PHRASE_WEIGHT = 0.3
+KEY_WEIGHT = 0.6
+"""A question more often asks for a task than for a key of `.env`."""
 _REFERENCE = re.compile(r" \(see `[^`]+`\)")
 """What a link has become. Its words are the title of another section."""
-_SYNONYMS = {
-    "host": "proxmox (host|node|server|machine|box)|hypervisor|mini pc|nuc|pve[0-9]",
-    "vm": "(k3s |worker )?node|worker|virtual machine",
-    "alert": "e?mail|notification|notify|telegram",
-    "argo cd": "argocd",
-    "backup": "back(ed|ing|s)? up",
-    "file": "photo|picture|document",
-    "k3s": "kubernetes|k8s",
-    "memory": "ram",
-    "mistake": "accident|accidentally",
-    "move": "migrate",
-    "nas": "synology|qnap|truenas",
-    "off-site": "offsite",
-    "remove": "deleted?|get rid of",
-    "resize": "bigger|enlarge|expand|extend|grow|increase|larger|shrink|smaller",
-    "server": "master",
-    "ssd": "nvme",
-    "update": "patch|patches|upgrade",
-    "volume": "persistent volume|pvc?",
-}
-"""Each term replaces its synonyms and their plurals, in the question and in the manual."""
+
+
+class _Entry(NamedTuple):
+    """What the index knows of a section."""
+
+    section: Section
+    counts: Mapping[str, float]
+    """The weighted number of each term, and of each pair of adjacent terms."""
+    phrases: list[set[str]]
+    """The terms of the title, and of each search term."""
 
 
 def search(sections: Sequence[Section], query: str) -> list[Section]:
     """Return the sections that have any word of the query, with the best first. An exact title always wins."""
     text = re.sub(r"(?<=\w)_\d+\b", "_n", query.lower())  # the manual writes VM_MEMORY_2 as VM_MEMORY_n
-    words = re.findall(r"\w+", _normalize(text))
+    index = [_index(section) for section in sections if section.body.strip()]
 
-    sections = [section for section in sections if section.body.strip()]
-    subjects = [_normalize(_describe_subject(section)) for section in sections]
-    texts = [_normalize(f"{section.title} {section.body}") for section in sections]
+    terms = extract_terms(text)
+    section_counts = Counter(term for entry in index for term in entry.counts)
+    if section_counts.keys().isdisjoint(terms):  # `fdata` finds "fdatasync"
+        terms = [term for term in section_counts if term.startswith(tuple(terms)) and " " not in term]
 
-    scores = _score_with_sqlite(subjects, words) + _score_with_sqlite(texts, words)
-    scores = scores or _score_by_counting(subjects, words) + _score_by_counting(texts, words)
-    ranked = [sections[index] for index, _ in scores.most_common()]
+    weights = {term: _weigh(term, section_counts[term], len(index)) for term in _with_pairs(terms)}
+    scores = Counter({entry.section: _score(entry, weights) for entry in index})
+    ranked = [section for section, score in scores.most_common() if score]
     return sorted(ranked, key=lambda section: section.title.lower() not in (text, f"{text}s"))  # exact titles first
 
 
-def _describe_subject(section: Section) -> str:
-    """Return the title, twice for its weight, and the first sentence. Return "" for a key of `.env`."""
-    first_sentence = re.split(r"\. |\n", re.sub(r"(?s)```.*?```", "", section.body).strip())[0]
-    return "" if section.page == ".env" else f"{section.title} {section.title} {first_sentence}"
+def _index(section: Section) -> _Entry:
+    body = _REFERENCE.sub("", section.body)
+    first_sentence = re.split(r"\. |\n", re.sub(r"(?s)```.*?```", "", body).strip())[0]
+    phrases = [extract_terms(phrase) for phrase in (section.title, *section.search_terms.split(", "))]
+
+    terms = extract_terms(body)
+    length = 0.4 + 0.6 * len(terms) / USUAL_TERM_COUNT
+    counts = {term: count / length for term, count in Counter(_with_pairs(terms)).items()}
+    for term in extract_terms(first_sentence):
+        counts[term] = counts.get(term, 0) + 1
+    for term in {term for phrase in phrases for term in _with_pairs(phrase)}:
+        counts[term] = counts.get(term, 0) + SUBJECT_COUNT
+    return _Entry(section, counts, [set(phrase) for phrase in phrases if phrase])
 
 
-def _normalize(text: str) -> str:
-    text = _REFERENCE.sub("", text).lower()
-    for term, synonyms in _SYNONYMS.items():
-        text = re.sub(rf"\b({synonyms})s?\b", term, text)
-    return _FILLER.sub("", text)
+def _with_pairs(terms: Sequence[str]) -> list[str]:
+    return [*terms, *map(" ".join, pairwise(terms))]
 
 
-def _score_with_sqlite(texts: Sequence[str], words: Sequence[str]) -> Counter[int]:
-    """Score every form of the words, and adjacent pairs, with BM25. Find nothing if this Python lacks SQLite's FTS5."""
-    phrases = [*words, *words, *map(" ".join, pairwise(words))]  # a pair counts half as much as a word
-    any_phrase = " OR ".join(f'"{phrase}"' for phrase in phrases)  # the quotes keep a word from being an operator
-    with suppress(ImportError):
-        import sqlite3  # noqa: PLC0415
-
-        with suppress(sqlite3.OperationalError), closing(sqlite3.connect(":memory:")) as database:
-            database.execute("CREATE VIRTUAL TABLE manual USING fts5(text, tokenize=porter)")
-            database.executemany("INSERT INTO manual VALUES (?)", [(text,) for text in texts])
-            return Counter(dict(database.execute("SELECT rowid - 1, -rank FROM manual(?)", (any_phrase,))))
-    return Counter()
+def _weigh(term: str, section_count: int, total: int) -> float:
+    """Return the weight of a term that so many sections have. The root keeps a rare aside from deciding."""
+    rarity = math.sqrt(math.log(1 + total / (section_count + 1)))
+    return rarity * PAIR_WEIGHT if " " in term else rarity
 
 
-def _score_by_counting(texts: Sequence[str], words: Sequence[str]) -> Counter[int]:
-    """Count the words that begin a word in each text, so that `fdata` finds "fdatasync"."""
-    return Counter(index for index, text in enumerate(texts) for word in words if re.search(rf"\b{word}", text))
+def _score(entry: _Entry, weights: Mapping[str, float]) -> float:
+    """Return the score for the question's terms, with a bonus for the phrase that the question covers best."""
+    counts = {term: entry.counts[term] for term in weights if term in entry.counts}
+    score = sum(weights[term] * count / (count + SUBJECT_COUNT) for term, count in counts.items())
+
+    bonus = 0.0
+    for phrase in entry.phrases:
+        matched = [weight for term, weight in weights.items() if term in phrase]
+        bonus = max(bonus, sum(matched) * (len(matched) / len(phrase)) ** 2)
+
+    score += PHRASE_WEIGHT * bonus
+    return score * KEY_WEIGHT if entry.section.page == ".env" else score
