@@ -244,7 +244,7 @@ def test_first_screen_answers_a_question(show, question, answer):
 )
 def test_rule_of_the_ranking(question, worse, better):
     others = [(f"Other {number}", "Nothing.") for number in range(8)]
-    sections = [Section(".env" if "_" in title else "k3s", 2, title, body) for title, body in (worse, better, *others)]
+    sections = [Section("k3s", 1 if "_" in title else 2, title, body) for title, body in (worse, better, *others)]
 
     assert search(sections, question)[0].title == better[0]
 
@@ -277,6 +277,8 @@ def test_search_term_that_a_question_has_in_full_wins_over_the_same_words_in_oth
         ("get the pictures back", "restore file"),
         ("roll it back", "rollback"),
         ("switch them off", "disable"),
+        ("200GB", "terabytes"),
+        ("last Friday", "earlier friday"),
         ("a Proxmox node", "host"),
         ("stopped, stopping, copies, encryption", "stop stop copy encrypt"),
     ],
@@ -291,6 +293,7 @@ def test_owners_words_have_the_terms_of_the_manual(words, meaning):
         ("I deleted a VM", "delete a VM"),
         ("what is not backed up", "what is backed up"),
         ("--host-is-gone", "host is gone"),
+        ("one host died", "my only host died"),
         ("my servers", "my hosts"),
         ("homelab-local-lvm-pve1", "homelab local lvm host"),
         ("a program", "a memory"),

@@ -20,8 +20,8 @@ USUAL_TERM_COUNT = 100
 """A match counts less in a longer text, and more in a shorter one."""
 PAIR_WEIGHT = 0.3
 PHRASE_WEIGHT = 0.3
-KEY_WEIGHT = 0.6
-"""A question more often asks for a task than for a key of `.env`."""
+TOP_LEVEL_WEIGHT = 0.7
+"""A question more often asks for a task than for a key of `.env` or the introduction of a page."""
 _REFERENCE = re.compile(r" \(see `[^`]+`\)")
 """What a link has become. Its words are the title of another section."""
 
@@ -88,4 +88,4 @@ def _score(entry: _Entry, weights: Mapping[str, float]) -> float:
         bonus = max(bonus, sum(matched) * (len(matched) / len(phrase)) ** 2)
 
     score += PHRASE_WEIGHT * bonus
-    return score * KEY_WEIGHT if entry.section.page == ".env" else score
+    return score * TOP_LEVEL_WEIGHT if entry.section.level == 1 else score
