@@ -1,6 +1,7 @@
 """Reads the Markdown pages of the manual and `.env.example`, and splits them into sections."""
 
 import re
+import tomllib
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -10,14 +11,13 @@ from homelab.cli.help_topics import README, RELEASE_NOTES, RUNBOOK, TOPICS
 from homelab.config import env_file
 from homelab.runtime import invocation
 
+SEARCH_TERMS = Path(__file__).with_name("search_terms.toml")
 _TABLES_OF_CONTENTS = ("I want to…", "Reference", "Documentation")
 _IMAGE = re.compile(r"^!\[.*\n", re.MULTILINE)
 _LOCAL_LINK = re.compile(r"\[([^\[\]]+)\]\((?!https:)([^)#]*)#?([^)]*)\)")
 """A link within the project: its label, its path and its anchor."""
 _HEADING = re.compile(r"^#+ (.+)$", re.MULTILINE)
-_SEARCH_TERMS = re.compile(r"<!-- search: (.+) -->\n")
-"""The line below a heading with words that a question may have, but the heading lacks. No reader sees it."""
-_SECTION = re.compile(rf"(#+) (.+)\n(?:{_SEARCH_TERMS.pattern})?((?s:.*?))(?=^##+ |\Z)", re.MULTILINE)
+_SECTION = re.compile(r"(#+) (.+)\n((?s:.*?))(?=^##+ |\Z)", re.MULTILINE)
 _TABLE_ROW = re.compile(r"^\| (.+?) \| (.+) \|$", re.MULTILINE)
 _KEY = re.compile(r"((?:^#.*\n)+)(# )?(\w+?)(_1)?=(.*)\n$", re.MULTILINE)
 """A key of `.env.example`: its comment, the `# ` of an optional key, its name, a block's suffix, and its value."""
@@ -43,7 +43,7 @@ def find_page(topic: str) -> Path:
 
 def read_page(topic: str) -> str:
     """Return a page for a terminal, where a link to another page becomes the command that opens its target."""
-    return _SEARCH_TERMS.sub("", _replace_links(topic, is_shown_whole=True))
+    return _replace_links(topic, is_shown_whole=True)
 
 
 def read_sections() -> Iterator[Section]:
@@ -51,9 +51,10 @@ def read_sections() -> Iterator[Section]:
 
     Each row of the troubleshooting table and each key of `.env` is a section too.
     """
+    search_terms = tomllib.loads(SEARCH_TERMS.read_text(encoding="utf-8"))
     for topic in TOPICS:
-        for marks, title, search_terms, body in _SECTION.findall(_replace_links(topic, is_shown_whole=False)):
-            section = Section(topic, len(marks), title, body, search_terms)
+        for marks, title, body in _SECTION.findall(_replace_links(topic, is_shown_whole=False)):
+            section = Section(topic, len(marks), title, body, search_terms.get(topic, {}).get(title, ""))
             if title not in _TABLES_OF_CONTENTS and (topic != RELEASE_NOTES or section.level == 1):
                 yield section
             if title == "Troubleshooting":
