@@ -146,6 +146,18 @@ def test_repeated_move_starts_a_vm_that_a_kill_has_left_off_on_its_new_host(lab,
     assert_in_service(lab, "pve1")
 
 
+def test_repeated_move_starts_the_vm_after_a_kill_that_came_when_env_was_updated(lab, run, settings):
+    with killed("POST", ".*/status/start"):
+        run(*MOVE)
+    updated = settings.read_text()
+
+    again = run(*MOVE)
+
+    assert again.exit_code == 0, again.text
+    assert (dotenv_values(settings)["NODE_3"], settings.read_text()) == ("pve1", updated)
+    assert_in_service(lab, "pve1")
+
+
 def test_vm_runs_on_its_old_host_if_the_new_one_dies_during_the_copy_and_a_second_move_works(lab, run, settings):
     lab.fault("slow-imports", seconds=20)
     text = settings.read_text()

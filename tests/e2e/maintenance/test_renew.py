@@ -193,9 +193,10 @@ def test_killed_renewal_resumes(lab: Lab, homelab: Homelab, old_home: dict[str, 
     with killed("POST", rf"/nodes/pve1/qemu/\d+/status/{step}"):
         homelab("renew", **settings)
 
+    preview = homelab("plan", "renew", **settings)
     run = homelab("renew", **settings)
 
-    assert run.exit_code == 0, run.text
+    assert (preview.exit_code, run.exit_code) == (0, 0), preview.text + run.text
     assert {node for node, disk in systems(lab).items() if disk != old_home[node]} == {"pve1", other}
     assert (membership(lab), ready_members(lab), left_over(lab)) == (members, ALL_MEMBERS, {})
 
