@@ -30,6 +30,8 @@ STOP_THE_CLUSTER = {"unfinished rollback", "unfinished restore"}
 """The laptop names only such a cause, wherever the schedule runs. The other machine sees just its symptoms."""
 OVERDUE = "schedule-overdue schedule"
 """A schedule that has stopped running passes on no problems, because they may be out of date."""
+DISABLED = re.compile(r"Set NODE_ENABLED_\d+=1 in \.env first")
+"""The owner has disabled the VM on the laptop, and no command has sent that edit to the schedule yet."""
 WITH_SCHEDULE_PATH = re.compile(r"\b(?:homelab|ssh|kubectl) .*/homelab-schedule-.*[^.\n]$", re.MULTILINE)
 COMMAND = re.compile(r"(?:^ *|[.:] |`)(homelab(?: [^`\n]*[^`\n.:])?)(?:`|$)", re.MULTILINE)
 """A sentence can also begin with "homelab", but it ends with a full stop or a colon."""
@@ -78,7 +80,7 @@ def list_broken_commands(notification: str, laptop: Computer, scheduler: Compute
         if not arguments.startswith(REPORTS):  # they fail whenever there is a problem to report
             trial = _make_harmless(arguments)
             exit_code, text = laptop(trial)
-            if exit_code == USAGE_ERROR or (exit_code and scheduler(trial)[0] == 0):
+            if exit_code == USAGE_ERROR or (exit_code and not DISABLED.search(text) and scheduler(trial)[0] == 0):
                 broken.append(f"`homelab {trial}` exits with {exit_code} on the laptop:\n{text}")
     return broken
 
