@@ -12,7 +12,7 @@ from itertools import pairwise
 from typing import NamedTuple
 
 from homelab.cli.commands.help.pages import Section
-from homelab.cli.commands.help.words import extract_terms
+from homelab.cli.commands.help.words import extract_terms, skim_terms
 
 SUBJECT_COUNT = 4
 """A term of the title or the search terms counts as often as this in the text. Repeats add ever less beyond it."""
@@ -57,10 +57,10 @@ def _index(section: Section) -> _Entry:
     first_sentence = re.split(r"\. |\n", re.sub(r"(?s)```.*?```", "", body).strip())[0]
     phrases = [extract_terms(phrase) for phrase in (section.title, *section.search_terms.split(", "))]
 
-    terms = extract_terms(body)
+    terms = skim_terms(body)
     length = 0.4 + 0.6 * len(terms) / USUAL_TERM_COUNT
     counts = {term: count / length for term, count in Counter(_with_pairs(terms)).items()}
-    for term in extract_terms(first_sentence):
+    for term in skim_terms(first_sentence):
         counts[term] = counts.get(term, 0) + 1
     for term in {term for phrase in phrases for term in _with_pairs(phrase)}:
         counts[term] = counts.get(term, 0) + SUBJECT_COUNT

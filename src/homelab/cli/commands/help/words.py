@@ -1,24 +1,28 @@
 """Reduces a question and the manual to the same terms, so that an owner's words find the manual's."""
 
 import re
+from collections.abc import Mapping
 from functools import cache
 
-_REWRITES = {
+_COMMON_REWRITES = {
+    r"(?<=--)(\w+)-(?=\w)": r"\1_",  # --host-is-gone is an option, and not a host that is gone
+    r"\bback(?:ed|ing|s)? ((?:\w+ ){0,2}?)up\b": r"backup \1",
+}
+"""Patterns and their replacements, for a page as well as a question."""
+_OWNER_REWRITES = {
     r"\b(\w+n['\u2019]t|cannot|cant|doesnt|dont|isnt|wont|no longer)\b": "not",
     r"['\u2019]\w+|\bone of (my|our|the) (two|three|\d)\b|\bwhat now\b": "",
-    r"(?<=--)(\w+)-(?=\w)": r"\1_",  # --host-is-gone is an option, and not a host that is gone
     r"\bk3s-vm-pve\d\b": "vm",
     r"(?<!-)\bpve\d\b": "host",
     r"\b(another|my|new|old|physical|second|third) server\b": r"\1 host",  # few owners mean a k3s server
     r"\b(from one|have one|just one|only|only one|single) (proxmox )?(box|host|machine|mini pc|server)\b": "only_host",
     r"\b\d+ ?[gt]i?b\b": "gib",
     r"\blast (month|week|\w+day)\b": r"earlier \1",
-    r"\bback(?:ed|ing|s)? ((?:\w+ ){0,2}?)up\b": r"backup \1",
     r"\b(?:bring|get) ((?:\w+ ){0,4}?)back\b": r"restore \1",
     r"\broll(?:ed|ing)? ((?:\w+ ){0,4}?)back\b": r"rollback \1",
     r"\b(?:switch|turn) ((?:\w+ ){0,3}?)off\b": r"disable \1",
 }
-"""Patterns and their replacements, in order. The last ones join a verb, as in "back my photos up"."""
+"""Those for an owner's phrases, in order. The last ones join a verb, as in "get my photos back"."""
 _SYNONYMS = {
     "alert": "email, mail, notification, notify, telegram",
     "another": "a second, a third, additional, different, elsewhere, extra, one more, other, somewhere else",
@@ -93,14 +97,27 @@ _ENDING = re.compile(r"(?<=\w\w)(?<!s)s$|(?<=\w{3})(ie[sd]|ings?|ions?|ments?|ed
 
 def extract_terms(text: str) -> list[str]:
     """Return the stems of the words that matter, in order. "My NUC won't turn on" has "host" and "dead"."""
+    return list(_reduce(_rewrite(text, _COMMON_REWRITES | _OWNER_REWRITES)))
+
+
+def skim_terms(text: str) -> list[str]:
+    """Return the terms of each word on its own. That is much faster, and a page has few of an owner's phrases."""
+    return [term for word in re.findall(r"\w+", _rewrite(text, _COMMON_REWRITES)) for term in _reduce(word)]
+
+
+def _rewrite(text: str, rewrites: Mapping[str, str]) -> str:
     text = text.lower()
-    for pattern, replacement in _REWRITES.items():
+    for pattern, replacement in rewrites.items():
         text = re.sub(pattern, replacement, text)
-    text = _SYNONYM.sub(lambda match: _TERMS[match[1]], text)
-    return [stem for stem in map(_stem, re.findall(r"\w+", text)) if stem]
+    return text
 
 
 @cache
+def _reduce(text: str) -> tuple[str, ...]:
+    words = re.findall(r"\w+", _SYNONYM.sub(lambda match: _TERMS[match[1]], text))
+    return tuple(filter(None, map(_stem, words)))
+
+
 def _stem(word: str) -> str:
     """Return "stop" for "stops", "stopped" and "stopping", and "" for a filler word."""
     if _FILLER.fullmatch(word):
