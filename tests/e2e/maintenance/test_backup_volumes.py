@@ -138,6 +138,20 @@ def test_backup_outlives_a_kill_and_holds_up_no_other_run(lab, homelab):
     assert (run.exit_code, len(list_all_archives(lab)), is_locked(lab, "pve3")) == (0, 2, False), run.text
 
 
+@with_sparse_polling
+def test_it_removes_the_lock_that_its_last_backup_has_left(lab, homelab):
+    lab.reset("healthy")
+    lab.fault("pod-on", node=NAME, kind="local-path", pod="photos")
+    with killed("GET", TASK_LOG):
+        homelab("backup", "--volumes")
+    lab.wait_until(lambda: list_all_archives(lab) and not is_locked(lab, "pve3"))
+    lab.shell("pve3", "qm set 102 --lock backup")
+
+    run = homelab("backup", "--volumes")
+
+    assert (run.exit_code, len(list_all_archives(lab)), is_locked(lab, "pve3")) == (0, 2, False), run.text
+
+
 def test_it_fails_while_k3s_cannot_say_where_the_volumes_are(lab, homelab):
     lab.reset("healthy")
     lab.fault("pod-on", node=NAME, kind="local-path", pod="photos")

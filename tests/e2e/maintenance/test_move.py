@@ -135,6 +135,19 @@ def test_schedule_starts_the_vm_within_minutes_of_a_kill_although_the_old_host_i
     assert_in_service(lab, "pve1")
 
 
+@with_sparse_polling
+def test_run_waits_for_the_copy_of_a_killed_move_and_starts_the_vm_on_its_new_host(lab, homelab):
+    lab.fault("slow-tasks", kind="qmigrate", seconds=120)
+    with killed("POST", ".*/migrate", after=True):
+        homelab(*MOVE)
+    assert is_being_copied(lab)
+
+    run = homelab()
+
+    assert run.exit_code == 0, run.text
+    assert_in_service(lab, "pve1")
+
+
 def test_repeated_move_starts_a_vm_that_a_kill_has_left_off_on_its_new_host(lab, homelab):
     with killed("POST", ".*/status/start"):
         homelab(*MOVE)
