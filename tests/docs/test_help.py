@@ -15,7 +15,7 @@ from homelab.main import main
 from homelab.runtime.invocation import cite_help
 from support.manual import MANUAL, SOURCE
 
-MAX_SEARCH_WORDS = 700
+MAX_SEARCH_WORDS = 650
 """Each search term also draws questions away from other sections. Prefer a better heading, or a synonym."""
 
 

@@ -22,7 +22,7 @@ _OWNER_REWRITES = {
     r"\broll(?:ed|ing)? ((?:\w+ ){0,4}?)back\b": r"rollback \1",
     r"\b(?:switch|turn) ((?:\w+ ){0,3}?)off\b": r"disable \1",
 }
-"""Those for an owner's phrases, in order. The last ones join a verb, as in "get my photos back"."""
+"""Patterns and their replacements for questions and titles, in order. The last ones join a split verb."""
 _SYNONYMS = {
     "alert": "email, mail, notification, notify, telegram",
     "another": "a second, a third, additional, different, elsewhere, extra, one more, other, somewhere else",
@@ -114,6 +114,7 @@ def _rewrite(text: str, rewrites: Mapping[str, str]) -> str:
 
 @cache
 def _reduce(text: str) -> tuple[str, ...]:
+    """Return the stems of a lower-case text, after each synonym has become its term."""
     words = re.findall(r"\w+", _SYNONYM.sub(lambda match: _TERMS[match[1]], text))
     return tuple(filter(None, map(_stem, words)))
 
