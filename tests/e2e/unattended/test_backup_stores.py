@@ -60,14 +60,26 @@ def test_large_library_gets_a_store_that_gives_way_to_the_guests_and_outlasts_th
 
 def test_store_leaves_the_guests_their_promised_room_although_the_token_cannot_see_their_disks(lab, home):
     def read_room():
-        return re.search(r"may take another\s+([\d.]+)\s+GiB", home.must("status", "--details").out)[1]
+        return re.findall(rf"may take another\s+([\d.]+)\s+GiB\s+of\s+{STORE}", home.laptop("status", "--details").out)
 
     pass_nights(home)
-    room = read_room()
+    lab.shell("pve1", "qm create 150 --scsi0 local-lvm:10")
+    (room,) = read_room()
 
     home.set(API_TOKEN=create_token(lab))
+    assert read_room() == [room]
 
-    assert read_room() == room
+    # The token now sees the disks of homelab's VM, but not those of the other guest.
+    lab.shell("pve1", "pveum role modify Homelab --append 1 --privs Datastore.Audit")
+    lab.shell("pve1", "pveum acl delete /vms --users homelab@pve --roles Homelab")
+    lab.shell("pve1", "pveum acl modify /vms --users homelab@pve --roles PVEAuditor")
+    for vmid in (100, 101, 102):
+        lab.shell("pve1", f"pveum acl modify /vms/{vmid} --users homelab@pve --roles Homelab")
+    assert read_room() == [room]
+
+    for host in ("pve1", "pve2", "pve3"):
+        lab.fault("ssh-refused", node=host)
+    assert read_room() == []
 
 
 def test_store_that_a_reinstalled_host_has_lost_returns_but_not_one_that_the_owner_has_removed(lab, home):

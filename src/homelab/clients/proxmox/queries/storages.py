@@ -3,13 +3,13 @@
 import math
 import re
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 from homelab.clients.proxmox import backup_dates, parsers
 from homelab.clients.proxmox.errors import is_unknown_storage
 from homelab.clients.proxmox.parsers import expect_list, expect_object, get_bool, get_int, get_text
 from homelab.clients.proxmox.queries.permissions import PermissionQueries
+from homelab.clients.proxmox.ssh_transport import SshTransport
 from homelab.clients.proxmox.transport import Params
 from homelab.errors import FORBIDDEN, Failed, Refused
 from homelab.model import StorageState, VmConfig, VolumeRow
@@ -49,39 +49,37 @@ class StorageQueries(PermissionQueries):
         return tuple(backup_dates.correct(row, self._clock.now()) if row.content == "backup" else row for row in rows)
 
     def list_guest_disks(self, node: str, storage: str) -> list[VolumeRow]:
-        """Return the disks of all VMs and containers on a storage.
-
-        Proxmox hides them from a token that lacks Datastore.Audit. They are then read as root over SSH, if that works.
-        """
-        rows = self.storage_content(node, storage)
-        may_be_hidden = self._token_links() and not any(row.content in GUEST_CONTENT for row in rows)
-        with suppress(Failed):  # without root, no backup is written either
-            if may_be_hidden and "Datastore.Audit" not in self.granted(f"/storage/{storage}", node=node):
-                answer = self._any_root().call("GET", f"/nodes/{node}/storage/{storage}/content")
-                rows = parsers.parse_volumes(answer, storage)
+        """Return the disks of all VMs and containers on a storage, as root if necessary. Raises Failed."""
+        if self._token_links() and self._hides_disks(node, storage):
+            rows = _read_content(self._any_root(), node, storage)
+        else:
+            rows = self.storage_content(node, storage)
         return [row for row in rows if row.content in GUEST_CONTENT]
 
     def list_vm_disks(self, node: str, storage: str, vmid: int) -> tuple[VolumeRow, ...] | None:
-        """Return the disks with this VMID on a storage, even if the VM was deleted. Return None if they may be hidden.
+        """Return the disks with this VMID on a storage, even if the VM was deleted.
 
-        Proxmox hides the disks from a token that lacks Datastore.Audit on the storage or VM.Config.Disk on the VM. In
-        that case they are read as root over SSH.
+        They are read as root if necessary. Return None if that fails.
         """
         disks = _filter_disks(self.storage_content(node, storage, vmid=vmid), vmid)
         if disks or node not in self.links or self.uses_ssh(node):
             return disks
 
         # The list is empty, which proves nothing unless the token may see the disks.
-        path = f"/nodes/{node}/storage/{storage}/content"
         try:
-            needed = {f"/storage/{storage}": "Datastore.Audit", f"/vms/{vmid}": "VM.Config.Disk"}
-            if all(privilege in self.granted(acl_path, node=node) for acl_path, privilege in needed.items()):
+            if not self._hides_disks(node, storage, vmid):
                 return disks
-            return _filter_disks(
-                parsers.parse_volumes(self.root(node).call("GET", path, {"vmid": vmid}), storage), vmid
-            )
+            return _filter_disks(_read_content(self.root(node), node, storage, {"vmid": vmid}), vmid)
         except Failed:
             return None
+
+    def _hides_disks(self, node: str, storage: str, vmid: int | None = None) -> bool:
+        """Return whether Proxmox leaves this VM's disks, or any guest's, out of the token's listing."""
+        if "Datastore.Audit" not in self.granted(f"/storage/{storage}", node=node):
+            return True
+        if vmid is None:
+            return self.granted("/vms", node=node).get("VM.Config.Disk") != 1
+        return "VM.Config.Disk" not in self.granted(f"/vms/{vmid}", node=node)
 
     def missing_disks(self, node: str, vmid: int, volumes: Sequence[str]) -> tuple[str, ...] | None:
         """Return those of the volumes that their storage does not list, or None if that is unknown.
@@ -153,6 +151,10 @@ class StorageQueries(PermissionQueries):
             return 0
         attributes = self._volume_attributes(node, volume)
         return get_int(attributes, "used", 0) if get_text(attributes, "path").startswith("/dev/zvol/") else 0
+
+
+def _read_content(root: SshTransport, node: str, storage: str, params: Params | None = None) -> tuple[VolumeRow, ...]:
+    return parsers.parse_volumes(root.call("GET", f"/nodes/{node}/storage/{storage}/content", params), storage)
 
 
 def _format_volume_path(node: str, volume: str) -> str:
