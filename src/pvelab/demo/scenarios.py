@@ -343,7 +343,8 @@ def _no_join(stage: Stage) -> None:
 @scenario("doctor")
 def _doctor(stage: Stage) -> None:
     """Check the requirements with doctor, which explains each problem and changes nothing."""
-    stage.narrate("First, check a setup that has no problems.")
+    stage.narrate("First, store the hosts' certificates, as `init` does. Then check a setup that has no problems.")
+    stage.homelab("trust")
     stage.homelab("doctor", says=["no problems found"])
     stage.narrate("Now a bridge is missing, a storage is full, and SSH is down on one node.")
     stage.lab.fault("bridge-missing", node="pve1", bridge="vmbr1")
