@@ -1,18 +1,22 @@
-"""pvecm: the two commands with which a cluster carries on without a dead node."""
+"""pvecm: how a cluster carries on without a dead node, and how a node publishes its SSH key again."""
 
 from pvelab.network.machines import Process
 from pvelab.proxmox.commands.tool import FAILED
 from pvelab.proxmox.rules import power
-from pvelab.proxmox.state import World
+from pvelab.proxmox.state import Node, World
 
 
-async def pvecm(world: World, process: Process) -> int:
+async def pvecm(world: World, node: Node, process: Process) -> int:
     match process.argv[1:]:
         case ["expected", votes] if votes.isdecimal():
             return _expect(world, process, int(votes))
         case ["delnode", name]:
             return _delete_node(world, process, name)
-    return _fail(process, "pvelab implements only `pvecm expected VOTES` and `pvecm delnode NODE`")
+        case ["updatecerts"]:
+            line = f"{node.hostname} {node.host_key}"
+            world.pve.provide(f"/nodes/{node.hostname}/ssh_known_hosts", line.encode(), mode=0o640)
+            return 0
+    return _fail(process, "pvelab implements only `pvecm expected VOTES`, `pvecm delnode NODE` and `pvecm updatecerts`")
 
 
 def _expect(world: World, process: Process, votes: int) -> int:

@@ -43,7 +43,10 @@ def test_a_node_reports_its_links_and_what_the_emulator_does_not_have(lab: Lab) 
         1,
         "journalctl: only -u UNIT [--since @UNIX_TIME] [-o cat] [-n LINES] is known here\n",
     )
-    assert typed(lab, "pvecm") == (255, "pvelab implements only `pvecm expected VOTES` and `pvecm delnode NODE`\n")
+    assert typed(lab, "pvecm") == (
+        255,
+        "pvelab implements only `pvecm expected VOTES`, `pvecm delnode NODE` and `pvecm updatecerts`\n",
+    )
 
 
 def test_pvesh_asks_other_members_over_ssh(lab: Lab) -> None:
