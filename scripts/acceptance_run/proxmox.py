@@ -19,7 +19,9 @@ from homelab.operations.destroy.inventory import create_k3s_manager, take_invent
 from homelab.operations.destroy.storage_files import StorageFile
 from homelab.report import Report
 from homelab.vm_manager.unfinished_writes import finish_earlier_writes
-from homelab.volume_backups.reader import ArchiveReader
+from homelab.volume_backups.archive_reader import ArchiveReader
+from homelab.volume_backups.host_access import reach
+from homelab.volume_backups.place_reader import PlaceReader
 
 RESTORE_TIMEOUT_S = 3600
 
@@ -138,11 +140,9 @@ def _delete_vm_backup(context: Context, host: str) -> None:
 
 
 def _delete_partial_archive(context: Context, vm: VmFacts) -> None:
-    archives = ArchiveReader(context)
-    for place in archives.list_places():
+    for place in PlaceReader(ArchiveReader(context)).list_places():
         if place.storage.host == vm.node:
-            names = [nightly_unit.format_partial_name(vm)]
-            context.pve.run_backup_command(vm.node, nightly_unit.format_removal(archives.reach(place, vm.node), names))
+            reach(context, vm.node).change(["rm", "-f", f"{place.folder}/{nightly_unit.format_partial_name(vm)}"])
 
 
 def _delete_failed_restore(context: Context, host: str, vmid: int) -> None:

@@ -12,7 +12,8 @@ from homelab.context import Context
 from homelab.errors import Problem, run_hint
 from homelab.model import GIB
 from homelab.volume_backups import stores
-from homelab.volume_backups.reader import ArchiveReader
+from homelab.volume_backups.archive_reader import ArchiveReader
+from homelab.volume_backups.place_reader import PlaceReader
 
 SIZE_GIB = DISK_GIB
 
@@ -20,13 +21,13 @@ SIZE_GIB = DISK_GIB
 def create(context: Context, workspace: Workspace) -> Store:
     """Give the pool of the test's VMs a store. Raises Failed, or Skipped before anything is changed."""
     context.cluster_lock.acquire()
-    archives = ArchiveReader(context)
-    store = _find(archives)
+    places = PlaceReader(ArchiveReader(context))
+    store = _find(places)
     if store is None:
         raise Skipped("its disks are not on LVM-thin or ZFS")
-    if _has_entry(archives, store) or stores.has_volume(archives, store):
+    if _has_entry(places, store) or stores.has_volume(places, store):
         raise Skipped("the pool has a store already")
-    if archives.read_store(store).room_bytes < SIZE_GIB * GIB:
+    if places.read_store(store).room_bytes < SIZE_GIB * GIB:
         raise Skipped("the pool has too little spare room")
 
     workspace.store_marker.touch()
@@ -40,9 +41,9 @@ def remove(context: Context, workspace: Workspace) -> None:
         return
 
     context.cluster_lock.acquire()
-    archives = ArchiveReader(context)
-    store = _find(archives)
-    if store and _has_entry(archives, store):
+    places = PlaceReader(ArchiveReader(context))
+    store = _find(places)
+    if store and _has_entry(places, store):
         _remove_if_empty(context, store)
     workspace.store_marker.unlink()
 
@@ -61,10 +62,10 @@ def _remove_if_empty(context: Context, store: Store) -> None:
         context.pve.run_backup_command(host, shlex.split(line))
 
 
-def _find(archives: ArchiveReader) -> Store | None:
-    block = archives.context.config.nodes[0]
-    return next((store for store in archives.list_stores(block.home) if store.pool.name == block.disk_storage), None)
+def _find(places: PlaceReader) -> Store | None:
+    block = places.context.config.nodes[0]
+    return next((store for store in places.list_stores(block.home) if store.pool.name == block.disk_storage), None)
 
 
-def _has_entry(archives: ArchiveReader, store: Store) -> bool:
-    return bool(archives.read_settings(store.name))
+def _has_entry(places: PlaceReader, store: Store) -> bool:
+    return bool(places.read_settings(store.name))

@@ -12,14 +12,18 @@ from homelab.clients.proxmox.ssh_transport import node_command_error
 from homelab.clients.ssh import checked
 from homelab.context import Context
 from homelab.errors import Failed, run_hint
-from homelab.model import BACKUP_TASK, Facts, K3sFacts, NodeFacts, Verdict, VmFacts, VolumeRow
+from homelab.model import BACKUP_TASK, Facts, K3sFacts, NodeFacts, Verdict, VmFacts
+from homelab.model.archive import Archive
 from homelab.model.sizes import format_bytes
 from homelab.operations.destroy.inventory import create_k3s_manager
 from homelab.runtime.clock import Backoff, Wait, wait_while
 from homelab.volume_backups import planner
+from homelab.volume_backups.archive_reader import ArchiveReader
+from homelab.volume_backups.data_reader import DataReader
+from homelab.volume_backups.host_access import reach
 from homelab.volume_backups.nightly import MIN_STORE_FREE_BYTES
+from homelab.volume_backups.place_reader import PlaceReader
 from homelab.volume_backups.places import Place
-from homelab.volume_backups.reader import ArchiveReader, DataReader
 
 TIMEOUT_S = 3600
 PACE = Backoff(first_s=5, longest_s=15)
@@ -39,8 +43,10 @@ class VmBackup:
 
         def start(context: Context) -> VmFacts:
             vm = _require_free_host(context)
-            places = ArchiveReader(context).list_places()
-            _start(context, vm, [place for place in places if place.storage.host == vm.node and not place.store])
+            places = PlaceReader(ArchiveReader(context)).list_places()
+            _start(
+                context, vm, [place for place in places if place.storage.host == vm.node and not place.shares_blocks]
+            )
             return vm
 
         vm = proxmox.change(self.driver, "starting the backup of the agent's VM", start)
@@ -88,10 +94,10 @@ def _require_free_host(context: Context) -> VmFacts:
     return vm
 
 
-def _save_into(context: Context, vm: VmFacts, new_store: Store) -> VolumeRow:
+def _save_into(context: Context, vm: VmFacts, new_store: Store) -> Archive:
     archives = ArchiveReader(context)
     known = archives.list_own(vm)
-    _start(context, vm, [archives.read_store(new_store)])
+    _start(context, vm, [PlaceReader(archives).read_store(new_store)])
     return _wait_for_archive(context, vm, known)
 
 
@@ -111,8 +117,8 @@ def _start(context: Context, vm: VmFacts, places: Sequence[Place]) -> None:
     sharing = nightly_unit.Sharing(base.volume if base else "", MIN_STORE_FREE_BYTES)
     command = nightly_unit.format_start_command(
         vm,
-        archives.reach(choice.place, vm.node),
-        limit=sharing if choice.place.store else choice.limit_bytes,
+        nightly_unit.Destination(reach(context, vm.node).shell, choice.place.folder),
+        limit=sharing if choice.place.shares_blocks else choice.limit_bytes,
         fleecing_storage=fleecing_storage,
         now=context.clock.now(),
     )
@@ -120,7 +126,7 @@ def _start(context: Context, vm: VmFacts, places: Sequence[Place]) -> None:
     context.pve.run_backup_command(vm.node, command)
 
 
-def _wait_for_archive(context: Context, vm: VmFacts, known: Sequence[VolumeRow]) -> VolumeRow:
+def _wait_for_archive(context: Context, vm: VmFacts, known: Sequence[Archive]) -> Archive:
     """Return the archive of the running backup. Raises Failed unless that leaves a new one and an unlocked VM."""
 
     def describe_progress() -> str:
@@ -139,10 +145,10 @@ def _wait_for_archive(context: Context, vm: VmFacts, known: Sequence[VolumeRow])
 
 
 def _measure_bytes(context: Context, new_store: Store) -> int:
-    return ArchiveReader(context).read_store(new_store).taken_bytes
+    return PlaceReader(ArchiveReader(context)).read_store(new_store).taken_bytes
 
 
-def _require_sharing(archive: VolumeRow, added_bytes: int) -> None:
+def _require_sharing(archive: Archive, added_bytes: int) -> None:
     if added_bytes > archive.size_bytes * MAX_UNSHARED_PERCENT // 100:
         why = f"the second has {format_bytes(archive.size_bytes)}, and took {format_bytes(added_bytes)}"
         raise Failed("the two archives do not share their blocks", why)

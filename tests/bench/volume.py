@@ -26,10 +26,10 @@ from homelab.clients.proxmox.ssh_transport import SshTransport
 from homelab.clients.ssh.options import SshSettings
 from homelab.clients.ssh.shell import SshPool
 from homelab.operations.volume_restore import transfer
-from homelab.operations.volume_restore.host import Host
 from homelab.operations.volume_restore.image import Image, SavedDirectory
 from homelab.operations.volume_restore.swap import LiveDirectory
 from homelab.operations.volume_restore.volumes import Volume
+from support.fake_shell import connect_host
 from support.unpacking_host import SCRIPT, write_stand_ins
 
 MIB = 1 << 20
@@ -126,7 +126,7 @@ def measure(work, folder, port):
 def restore(folder, port):
     settings = SshSettings("root", folder / "key", folder / "known_hosts", folder)
     with SshPool(settings) as to_host, SshPool(settings) as to_vm:
-        host = Host("host", SshTransport("", to_host.node("127.0.0.1", port), "root"))
+        host = connect_host(SshTransport("", to_host.node("127.0.0.1", port), "root"))
         image = Image(host, f"{folder}/scratch.raw")
         unpack = unpack_unit.format_command(
             [image.path, str(DRIVE_BYTES), "local", "1", "scsi20", "local:backup/a.vma.zst"]

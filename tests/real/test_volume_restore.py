@@ -18,10 +18,10 @@ import pytest
 from homelab.errors import Failed
 from homelab.guest.storage.set_aside import list_set_aside
 from homelab.operations.volume_restore import one_path, transfer
-from homelab.operations.volume_restore.host import Host
 from homelab.operations.volume_restore.image import Image, SavedDirectory, select_directory
 from homelab.operations.volume_restore.swap import LiveDirectory
 from homelab.operations.volume_restore.volumes import Volume
+from support.fake_shell import connect_host
 from support.unpacking_host import ThisMachine
 
 pytestmark = pytest.mark.real_guests
@@ -134,7 +134,7 @@ def machine(tmp_path):
 def open_backup(machine, folder):
     image = folder / "scratch $x.raw"
     assert machine.unpack(image, DRIVE_BYTES, "local:backup/a.vma.zst").exit_code == 0
-    (file_system,) = Image(Host("pve1", machine), str(image)).list_file_systems()
+    (file_system,) = Image(connect_host(machine), str(image)).list_file_systems()
     assert "needs_recovery" in sh("dumpe2fs", "-h", f"{image}?offset={file_system.extent.offset_bytes}")
     return file_system
 

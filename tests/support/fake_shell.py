@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import Callable, Sequence
+from unittest.mock import Mock
 
+from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.ssh.connect import SshTarget
 from homelab.clients.ssh.options import HostOptions
 from homelab.clients.ssh.shell import CommandResult, Readable, Shell
+from homelab.volume_backups.host_access import Host
 from lab.shell_machine import plain_machine
 from pvelab.shell.command_line import run
 
@@ -89,3 +92,8 @@ class FileShell(FakeShell):
             return CommandResult(ended.exit_code, ended.out.decode(), ended.err.decode(), ended.out)
 
         super().__init__(answer)
+
+
+def connect_host(machine):
+    """Return a Proxmox host whose commands this machine runs."""
+    return Host(Mock(spec=Proxmox, root=lambda _name: machine), "pve1", via="pve1")

@@ -31,6 +31,7 @@ from homelab.state.vm_notes import format_time
 from homelab.volume_backups import nightly, supervision
 from support.changes import replace
 from support.clock import SteppingClock
+from support.fake_shell import FakeShell, done
 from unit.builders import (
     DAY_S,
     HOST,
@@ -114,6 +115,7 @@ class BackupHome:
         self.clock = SteppingClock(day * DAY_S)
         self.storages = {host: [LOCAL, LOCAL_LVM, *added] for host in hosts}
         self.offline = []
+        self.pools = frozenset()
         self.contents = {}
         self.saved_configs = {}
         self.volumes, self.pods, self.jobs, self.tasks, self.active_tasks = [volume()], [], [], [], []
@@ -161,6 +163,7 @@ class BackupHome:
         pve.agent_file_read.side_effect = lambda *_: answer(self.fstab)
         pve.vm_config.side_effect = lambda *_, **__: self.vm.config
         pve.run_backup_command.side_effect = lambda host, words: self.commands.append((host, " ".join(words)))
+        pve.root.return_value = FakeShell(lambda *_: done(""))
         pve.bridges.return_value = ()
         pve.allocated_bytes.return_value = 0
         pve.host.return_value = HOST
@@ -206,6 +209,7 @@ class BackupHome:
             for host in (*self.storages, *self.offline)
         ]
         report = MagicMock(spec=Report, is_cron=self.settings.request.is_unattended, result=Report().result)
+        report.result.pools = self.pools
         report.result.plan = Plan(
             tuple(node_plan(Action.KEEP, node) for node in self.nodes), k3s_cluster(*self.members)
         )

@@ -6,8 +6,9 @@ from homelab.clients.proxmox.parsers import AgentFileSystem
 from homelab.model import GIB, VolumeRow
 from homelab.model.proxmox import StorageUsage
 from support.fake_shell import FakeShell, done
-from unit.backup_home import LOCAL, LOCAL_LVM, BackupHome, storage
+from unit.backup_home import LOCAL_LVM, BackupHome, storage
 
+LOCAL = storage("local", "dir", "backup iso", 85, 100)
 STORE = "homelab-local-lvm-pve1"
 
 
@@ -17,6 +18,7 @@ class StoreHome(BackupHome):
     def __init__(self, state_dir, *added, **options):
         super().__init__(state_dir, *added, **options)
         self.hold(70)
+        self.storages["pve1"][0] = LOCAL
         self.contents["pve1", "local-lvm"] = [VolumeRow("local-lvm:vm-107-disk-1", "images", 150 * GIB, 107)]
         self.metadata_percent = 5
         self.script_error = None
@@ -61,7 +63,7 @@ class StoreHome(BackupHome):
 
         self.commands.append((host, line))
         rows = self.contents.get(("pve1", STORE), [])
-        deleted = [row for row in rows if re.match("sh -c rm ", line) and row.volume.rpartition("/")[2] in line]
+        deleted = [row for row in rows if re.match("rm ", line) and row.volume.rpartition("/")[2] in line]
         for row in deleted:
             rows.remove(row)
             gain = self.frees_gib * GIB

@@ -17,6 +17,7 @@ from homelab.recovery.replacement_blocks import list_usable_storages
 from homelab.recovery.room import count_kept_bytes
 from homelab.runtime.invocation import command
 from homelab.vm_manager.preflight.storage import is_thin
+from homelab.volume_backups.archive_reader import ArchiveReader
 
 COPIED_KINDS = frozenset({"dir", "btrfs", "zfspool", "lvmthin", "lvm"})
 
@@ -66,9 +67,11 @@ def place_disks(context: Context, vm: VmFacts, host: str) -> MovedDisks:
         leftovers=[volume for volume in found if not is_cloud_init_volume(volume)],
     )
 
+    archives = ArchiveReader(context)
+
     def count_missing_bytes(storage: StorageState, arriving: Sequence[_Disk]) -> int:
         needed_bytes = sum(_estimate_bytes(context, vm, disk, host, storage) for disk in arriving)
-        return needed_bytes + count_kept_bytes(context, host, storage) - storage.free_bytes
+        return needed_bytes + count_kept_bytes(archives, host, storage) - storage.free_bytes
 
     groups = {disk.storage.name: [other for other in disks if other.storage == disk.storage] for disk in disks}
     if all(name in there and count_missing_bytes(there[name], group) <= 0 for name, group in groups.items()):

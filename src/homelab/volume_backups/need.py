@@ -3,8 +3,8 @@
 from homelab.errors import Failed
 from homelab.model import NodeFacts
 from homelab.volume_backups import gaps, last_backups, planner
+from homelab.volume_backups.data_reader import DataReader
 from homelab.volume_backups.places import Survival
-from homelab.volume_backups.reader import DataReader
 
 JOB_TURN_S = 30 * 3600
 """An archive of the owner's job stands in for a nightly one for this long."""

@@ -6,8 +6,8 @@ from homelab.clients.proxmox import backups
 from homelab.clients.proxmox.storage_places import list_on_boot_disk
 from homelab.errors import or_none
 from homelab.model import VmFacts
+from homelab.volume_backups.data_reader import DataReader
 from homelab.volume_backups.places import Place
-from homelab.volume_backups.reader import DataReader
 
 
 def explain(data: DataReader, vm: VmFacts, allowed: Sequence[Place]) -> Iterator[str]:

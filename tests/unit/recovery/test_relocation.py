@@ -44,7 +44,7 @@ class Home:
             volumes = [volume for volume in (own if host == "pve1" else leftovers) if volume.startswith(f"{name}:")]
             return [VolumeRow(one, "images", 0 if "cloudinit" in one else 30 * GIB, vmid) for one in volumes]
 
-        self.pve = Mock(Proxmox)
+        self.pve = Mock(Proxmox, links={})
         self.pve.storages.side_effect = storages.get
         self.pve.list_vm_disks.side_effect = list_vm_disks
         self.pve.allocated_bytes.side_effect = lambda _, volume: 0 if "cloudinit" in volume else 10 * GIB

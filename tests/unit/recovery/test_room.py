@@ -14,10 +14,12 @@ from homelab.model.recovery_step import StepKind
 from homelab.recovery.archive_streams import ArchiveStream, count_unpacked_bytes
 from homelab.recovery.room import count_kept_bytes, is_too_large, place_backups
 from homelab.recovery.surviving_copies import CopyKind, VmCopy
-from homelab.volume_backups.reader import ArchiveReader
+from homelab.volume_backups.archive_reader import ArchiveReader
 from support.fake_shell import FakeShell, done
+from unit.backup_home import LOCAL_LVM
 from unit.builders import HOST, STORAGE, config, node_config, vm
 from unit.contexts import context
+from unit.store_home import STORE, StoreHome
 
 BLOCKS = [node_config(number) for number in (1, 2, 3, 4)]
 NAME = "k3s-vm-pve3"
@@ -43,6 +45,7 @@ def home(first, second, counted=COUNTED):
 
     pve = Mock(Proxmox, **{"storages.side_effect": list_storages, "host.return_value": HOST})
     pve.links = dict.fromkeys(("pve1", "pve2"))
+    pve.storage_content.return_value = []
     pve.root.return_value = FakeShell(lambda *_: counted)
     pve.storage_settings.return_value = [{"storage": "local", "path": "/var/lib/vz"}]
     hosts = tuple(ProxmoxHost(f"pve{n}", f"192.0.2.{n}", is_online=n < 3, is_local=False) for n in (1, 2, 3, 4))
@@ -213,7 +216,16 @@ def test_replica_stays_where_it_is():
 
 @pytest.mark.parametrize(("kind", "kept_gib"), [("lvmthin", 30), ("lvm", 0)])
 def test_a_tenth_of_a_thin_storage_stays_free(kind, kept_gib):
-    assert count_kept_bytes(home([], []), "pve1", pool(100, kind=kind)) == kept_gib * GIB
+    assert count_kept_bytes(ArchiveReader(home([], [])), "pve1", pool(100, kind=kind)) == kept_gib * GIB
+
+
+@pytest.mark.parametrize(("host", "kept_gib"), [("pve1", 50), ("pve2", 40)], ids=["its host", "another host"])
+def test_an_eighth_of_a_pool_with_a_store_stays_free(tmp_path, host, kept_gib):
+    with_store = StoreHome(tmp_path, hosts=("pve1", "pve2"))
+    with_store.add_store(75)
+    with_store.save(99, STORE)
+
+    assert count_kept_bytes(ArchiveReader(with_store.open()), host, LOCAL_LVM) == kept_gib * GIB
 
 
 @pytest.mark.parametrize(

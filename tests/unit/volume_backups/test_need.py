@@ -9,8 +9,8 @@ from homelab.health_checker.findings.vm_backups import find_unprotected_vms
 from homelab.model import GIB, BridgeState, Verdict
 from homelab.state.records import volume_backups as records
 from homelab.volume_backups import planner
+from homelab.volume_backups.data_reader import WORKLOADS
 from homelab.volume_backups.places import Survival
-from homelab.volume_backups.reader import WORKLOADS
 from unit.backup_home import (
     DATA_DISK,
     DISKS,

@@ -11,12 +11,15 @@ from homelab.clients.proxmox.backup_store import Store
 from homelab.clients.proxmox.nightly_unit import OVER_LIMIT
 from homelab.errors import Refused, Unreachable
 from homelab.health_checker.findings.vm_backups import find_poor_outlooks
-from homelab.model import GIB, VolumeRow
+from homelab.model import GIB, Severity, VolumeRow
+from homelab.model.notice import AUTOMATIC_CHANGE
+from homelab.model.settings import Request
 from homelab.recovery import kept_archives
-from homelab.state.records import backup_holds
 from homelab.state.records import volume_backups as records
 from homelab.volume_backups import planner
-from homelab.volume_backups.reader import ArchiveReader
+from homelab.volume_backups.archive_reader import ArchiveReader
+from homelab.volume_backups.place_reader import PlaceReader
+from support.changes import replace
 from support.fake_shell import FakeShell, done
 from unit.backup_home import FIRST, HDD, LOCAL, LOCAL_LVM, NIGHT, NOON, BackupHome, storage
 from unit.store_home import STORE, StoreHome, list_warnings
@@ -65,8 +68,8 @@ def test_first_backup_of_a_large_vm_creates_a_store_as_large_as_its_pool_allows_
     assert list_warnings(context) == []
 
 
-@pytest.mark.parametrize(("gib", "added"), [(16, []), (70, [HDD])], ids=["a small VM", "a large disk"])
-def test_no_store_is_created_beside_a_folder_with_room_for_four_archives(tmp_path, gib, added):
+@pytest.mark.parametrize(("gib", "added"), [(8, []), (70, [HDD])], ids=["a small VM", "a large disk"])
+def test_no_store_is_created_beside_a_folder_with_room_for_eight_archives(tmp_path, gib, added):
     home = StoreHome(tmp_path, *added)
     home.hold(gib)
 
@@ -143,19 +146,10 @@ def test_store_of_a_pool_that_cannot_be_read_is_no_place(home):
     home.add_store()
     home.storages["pve1"][1] = LOCAL_LVM._replace(is_active=False)
 
-    assert [place.storage.name for place in ArchiveReader(home.open()).list_places()] == ["local"]
+    assert [place.storage.name for place in PlaceReader(ArchiveReader(home.open())).list_places()] == ["local"]
 
 
-def test_host_outside_env_is_reached_through_another(tmp_path):
-    home = BackupHome(tmp_path, hosts=("pve1", "pve2"))
-    del home.pve.links["pve2"]
-
-    host, words = ArchiveReader(home.open()).reach_host("pve2", ["pvesm", "remove", "a b"])
-
-    assert (host, words[0], words[-1]) == ("pve1", "ssh", "pvesm remove 'a b'")
-
-
-def test_folder_and_store_on_one_zfs_pool_share_their_fifth(tmp_path):
+def test_folder_and_store_on_one_zfs_pool_have_its_measured_room(tmp_path):
     home = BackupHome(tmp_path)
     home.storages["pve1"] = [
         storage("local", "dir", "backup", 300, 330),
@@ -165,70 +159,126 @@ def test_folder_and_store_on_one_zfs_pool_share_their_fifth(tmp_path):
     home.contents["pve1", "local-zfs"] = [VolumeRow("local-zfs:vm-107-disk-1", "images", 900 * GIB, 107)]
     home.save(99, gib=30)
 
-    assert [place.room_bytes / GIB for place in ArchiveReader(home.open()).list_places()] == [500 / 5 - 30 - 50] * 2
+    places = PlaceReader(ArchiveReader(home.open())).list_places()
+
+    assert [place.room_bytes / GIB for place in places] == [300 - 500 / 5] * 2
 
 
 # --- history ----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("frees_gib", "deleted"), [(9, [97]), (1, [97, 98])], ids=["more", "less"])
-def test_store_is_measured_after_each_deletion_because_an_archive_may_free_more_or_less(home, frees_gib, deleted):
+def test_store_without_room_deletes_nothing_before_a_backup_and_names_its_figures_and_older_archives(home):
     home.add_store(87, pool_free_gib=81)
-    home.frees_gib = frees_gib
-    for day in (96, 97, 98, 99):
-        home.save(day, STORE, gib=75)
+    *older, newest = [home.save(day, STORE, gib=75) for day in (97, 98, 99)]
 
+    assert (home.take_turn(), home.deleted_days) == ("", [])
+
+    problem = find_problem(home)
+    assert problem.why == "local-lvm on pve1 has 81 GiB free and has to keep 80 GiB, and the backups take 87 GiB"
+    assert problem.cure.splitlines()[-2:] == [f"  pvesm free {volume}" for volume in older]
+    assert ("cannot go back" in problem.cure, newest in problem.cure) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("situation", "deleted"),
+    [("room", []), ("little room", [88, 89]), ("snapshots", []), ("a restore's scratch image", []), ("a failure", [])],
+)
+def test_store_with_little_room_loses_its_two_oldest_archives_after_a_success(home, situation, deleted):
+    home.add_store(87, pool_free_gib=100 if situation == "room" else 99)
+    for day in range(88, 100):
+        home.save(day, STORE, gib=75)
     assert home.take_turn()
-    assert home.deleted_days == deleted
+    if situation != "a failure":
+        home.save(NIGHT, STORE, gib=75)
+    home.printed = "monday" if situation == "snapshots" else ""
+    home.pools = {"homelab-scratch-pve1"} if situation == "a restore's scratch image" else set()
+
+    context = home.follow()
+
+    assert (home.deleted_days, len(list_warnings(context))) == (deleted, bool(deleted))
 
 
-def test_scratch_image_of_a_restore_displaces_no_archive(home):
-    home.add_store(87, pool_free_gib=81)
-    for day in (96, 97, 98, 99):
+def test_owner_is_told_only_the_first_time_that_history_yields(home):
+    home.add_store(87)
+    for day in range(88, 100):
         home.save(day, STORE, gib=75)
-    context = home.open()
-    context.result.pools = {"homelab-scratch-pve1"}
+    steps = []
+    for day in (NIGHT, NIGHT + 1):
+        context = back_up_night(home, day, 87, pool_free_gib=90)
+        steps.append((home.deleted_days, [call.args[1] for call in context.report.warn.mock_calls]))
 
-    assert (home.take_turn(context), home.deleted_days) == ("", [])
+    assert steps == [([88, 89], [AUTOMATIC_CHANGE]), ([90, 91], [])]
 
 
-def back_up_night(home, day, used_gib, gib=75):
+def back_up_night(home, day, used_gib, **state):
     """Let a backup succeed, after which the store holds this much. Return the context of the run that sees it."""
     home.go_to(day)
     assert home.take_turn()
-    home.save(day, STORE, gib=gib)
-    home.add_store(used_gib)
+    home.save(day, STORE, gib=75)
+    home.add_store(used_gib, **state)
     home.go_to(day + 0.01)
     return home.follow()
 
 
-@pytest.mark.parametrize(
-    ("gib", "used_gib", "is_loss"),
-    [(75, 76, False), (75, 150, True), (150, 151, False), (75, 110, False)],
-    ids=["a quiet day", "most has changed", "an import", "less than half"],
-)
-def test_night_in_which_most_of_a_vm_has_changed_is_a_loss(home, gib, used_gib, is_loss):
-    back_up_night(home, NIGHT, 75)
-
-    context = back_up_night(home, NIGHT + 1, used_gib, gib)
-
-    assert bool(backup_holds.find_unhandled_loss(context.journal, FIRST)) is is_loss
-
-
-def test_usual_change_is_the_least_of_three_nights(home):
-    for night, used_gib in enumerate((75, 76, 86, 92, 122)):
-        context = back_up_night(home, NIGHT + night, used_gib)
-        home.contents["pve1", STORE][:-1] = []
-
-    assert records.find_usual_change(context.journal, FIRST) == 6 * GIB
+def list_stops(home):
+    return [finding.problem for finding in find_poor_outlooks(home.survey()) if finding.severity is Severity.ERROR]
 
 
 @pytest.mark.parametrize(("log", "is_told"), [(f"cannot write x: {OVER_LIMIT}", True), ("ERROR: interrupted", False)])
-def test_backup_that_has_hit_its_limit_in_a_store_is_reported_at_once(home, log, is_told):
+def test_backup_that_has_hit_its_limit_is_reported_by_the_morning_with_the_newest_archive_as_the_last_resort(
+    home, log, is_told
+):
+    home.add_store(87)
+    saved = [home.save(day, STORE, gib=75) for day in (98, 99)]
     home.take_turn()
-    home.printed = log
+    home.pve.root.side_effect = lambda _host: FakeShell(lambda words, *_: done(log if "journalctl" in words else ""))
+    home.follow()
+    assert list_stops(home) == []
 
-    assert ["ransomware" in problem.why for problem in list_warnings(home.follow())] == [True] * is_told
+    home.go_to(NIGHT + 0.15)
+
+    erased = [re.findall(r"pvesm free (\S+)", problem.cure) for problem in list_stops(home)]
+    assert erased == [saved] * is_told
+
+
+def test_backup_that_has_hit_its_limit_goes_elsewhere_in_the_same_night_without_an_alert(home):
+    home.hold(30)
+    home.take_turn()
+    home.printed = OVER_LIMIT
+    home.follow()
+    home.go_to(NIGHT + 0.1)
+
+    assert "/var/lib/vz/dump/" in home.take_turn()
+    home.save(NIGHT + 0.1)
+    home.follow()
+    home.go_to(NOON)
+    assert list_stops(home) == []
+
+
+@pytest.mark.parametrize("situation", ["it lasts", "another machine has made a backup", "backups are off", "status"])
+def test_lack_of_room_is_an_alert_on_the_first_morning_for_as_long_as_nothing_else_says_or_ends_it(home, situation):
+    home.add_store(87, pool_free_gib=81)
+    home.save(90, STORE, gib=75)
+    home.take_turn()
+    home.go_to(NIGHT + 0.15)
+    if situation == "another machine has made a backup":
+        home.save(NIGHT + 0.1, STORE)
+    home.change_backup_settings(covers_volumes=situation != "backups are off")
+    if situation == "status":  # it reports that the volumes have no recent backup
+        home.settings = replace(home.settings, request=Request())
+
+    assert list_stops(home) == [find_problem(home)] * (situation == "it lasts")
+
+
+def test_snapshots_are_named_before_the_archives_whose_blocks_they_hold(home):
+    home.add_store(87, pool_free_gib=81)
+    older = home.save(98, STORE, gib=75)
+    home.save(99, STORE, gib=75)
+    home.printed = "monday"
+
+    home.take_turn()
+
+    assert re.findall(r"(?m)^  (.*)", find_problem(home).cure) == ["lvremove -y pve/monday", f"pvesm free {older}"]
 
 
 # --- warnings ---------------------------------------------------------------------------------------------------------
@@ -278,8 +328,10 @@ def full_home(home):
     return home
 
 
-@pytest.mark.parametrize(("free_gib", "deleted"), [(41, []), (39, [97]), (37, [97, 98]), (1, [97, 98, 99, 100])])
-def test_full_pool_loses_one_archive_after_another_until_it_has_room(full_home, free_gib, deleted):
+@pytest.mark.parametrize(
+    ("free_gib", "deleted"), [(41, []), (39, [97, 98]), (35, [97, 98, 99]), (1, [97, 98, 99, 100])]
+)
+def test_full_pool_loses_half_of_its_archives_at_a_time_until_it_has_room(full_home, free_gib, deleted):
     full_home.add_store(81, pool_free_gib=free_gib)
 
     context = full_home.take_turn_in_full_pool()
@@ -292,7 +344,7 @@ def test_pool_that_is_filling_is_looked_at_again_at_once(full_home):
         full_home.add_store(81, pool_free_gib=free_gib)
         full_home.take_turn_in_full_pool()
 
-    assert full_home.deleted_days == [97]
+    assert full_home.deleted_days == [97, 98]
 
 
 def test_pool_that_returns_its_room_slowly_loses_no_further_archive(full_home):
@@ -308,7 +360,7 @@ def test_pool_that_returns_its_room_slowly_loses_no_further_archive(full_home):
     full_home.pve.storages.side_effect = list_storages
     full_home.take_turn_in_full_pool()
 
-    assert full_home.deleted_days == [97]
+    assert full_home.deleted_days == [97, 98]
 
 
 def test_pool_that_has_run_full_is_relieved_although_sync_reports_the_old_error(full_home):
@@ -330,9 +382,34 @@ def test_pool_that_can_no_longer_be_measured_loses_no_further_archive(full_home)
     full_home.add_store(81, pool_free_gib=1)
     full_home.pve.storages.side_effect = lambda host: [LOCAL] if full_home.deleted_days else full_home.storages[host]
 
-    full_home.take_turn_in_full_pool()
+    (problem,) = list_warnings(full_home.take_turn_in_full_pool())
 
-    assert full_home.deleted_days == [97]
+    assert (full_home.deleted_days, "deleted 2 nightly backups" in problem.what) == ([97, 98], True)
+
+
+def test_relief_needs_no_record_of_the_backups_and_is_reported_as_a_change(home):
+    home.go_to(NOON)
+    home.add_store(81, pool_free_gib=39)
+    home.save(99, STORE)
+
+    (call,) = home.take_turn_in_full_pool().report.warn.mock_calls
+
+    assert (home.deleted_days, call.args[1]) == ([99], AUTOMATIC_CHANGE)
+
+
+@pytest.mark.parametrize("has_entry", [False, True], ids=["removed", "disabled"])
+def test_store_without_a_storage_is_named_but_not_touched_by_the_relief_and_by_destroy(home, has_entry):
+    home.go_to(NOON)
+    home.add_store(pool_free_gib=39, is_active=False, is_enabled=False)
+    home.pve.storage_settings.return_value += [{"storage": STORE}] * has_entry
+    home.printed = "pve/homelab-backups-data"
+
+    (problem,) = list_warnings(home.take_turn_in_full_pool())
+
+    assert (home.commands, home.scripts) == ([], [])
+    assert kept_archives.describe(home.open(), names=[FIRST]).startswith(problem.cure)
+    assert problem.cure.endswith("lvremove -y pve/homelab-backups-data")
+    assert ("pvesm remove" in problem.cure) is has_entry
 
 
 def test_snapshots_of_the_store_keep_every_archive_and_are_named(full_home):
@@ -367,7 +444,7 @@ def test_running_backup_is_cancelled_before_any_archive_goes(full_home, is_runni
     full_home.pve.cancel_nightly_backup.side_effect = cancel
     full_home.take_turn_in_full_pool()
 
-    assert full_home.deleted_days == ([] if is_running else [97])
+    assert full_home.deleted_days == ([] if is_running else [97, 98])
     assert bool(find_problem(full_home)) is is_running
 
 

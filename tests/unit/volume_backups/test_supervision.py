@@ -75,6 +75,26 @@ def test_backups_pause_only_if_the_vm_has_died_during_one(home, status, host_upt
     home.pve.remove_stale_backup_lock.assert_called_once_with("pve1", 107)
 
 
+@pytest.mark.parametrize(
+    ("days", "kinds", "is_paused"),
+    [(29, [], True), (31, [], False), (1, ["qmshutdown"], False)],
+    ids=["within 30 days", "later", "a shutdown"],
+)
+def test_host_that_goes_down_during_a_second_backup_counts_as_the_vms_crash(home, days, kinds, is_paused):
+    home.pve.has_nightly_backup.return_value = False
+    home.pve.host.return_value = HOST._replace(uptime_s=120)
+    home.active_tasks = []
+    home.change_vm(uptime_s=60, lock="")
+    assert describe_end(home.follow()) != "paused"
+
+    home.go_to(NIGHT + days)
+    assert home.take_turn()
+    home.go_to(LATER + days)
+    home.tasks = [task(LATER + days, kind=kind) for kind in kinds]
+
+    assert (describe_end(home.follow()) == "paused") is is_paused
+
+
 def test_vm_that_is_seen_again_only_days_later_is_not_blamed_on_its_backup(home):
     home.pve.has_nightly_backup.return_value = False
     home.change_vm(uptime_s=60)
@@ -112,10 +132,10 @@ def test_pause_ends_after_a_week(home):
 @pytest.mark.parametrize("is_saved", [True, False])
 def test_archives_expire_only_after_a_success(home, is_saved):
     home.pve.has_nightly_backup.return_value = False
-    for day in (*range(96, 100), *[NIGHT] * is_saved):
+    for day in (*range(85, 100), *[NIGHT] * is_saved):
         home.save(day)
 
-    assert (describe_end(home.follow()) == "saved", home.deleted_days) == (is_saved, [97] * is_saved)
+    assert (describe_end(home.follow()) == "saved", home.deleted_days) == (is_saved, [86] * is_saved)
 
 
 def test_backup_on_a_silent_host_is_looked_at_again(home):

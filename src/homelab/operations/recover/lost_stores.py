@@ -7,7 +7,8 @@ from homelab.context import Context
 from homelab.errors import Failed, Problem, join_hints, run_hint
 from homelab.runtime.invocation import command
 from homelab.volume_backups import stores
-from homelab.volume_backups.reader import ArchiveReader
+from homelab.volume_backups.archive_reader import ArchiveReader
+from homelab.volume_backups.place_reader import PlaceReader
 
 
 def bring_back(context: Context, *, is_forced: bool) -> bool:
@@ -15,8 +16,8 @@ def bring_back(context: Context, *, is_forced: bool) -> bool:
 
     A dry run only names the stores. Raises Failed if one cannot be mounted, unless `is_forced`.
     """
-    archives = ArchiveReader(context)
-    hidden = [store for host in context.online_hosts for store in _list_hidden(archives, host)]
+    places = PlaceReader(ArchiveReader(context))
+    hidden = [store for host in context.online_hosts for store in _list_hidden(places, host)]
     if context.is_dry_run:
         for store in hidden:
             context.report.say(
@@ -27,7 +28,7 @@ def bring_back(context: Context, *, is_forced: bool) -> bool:
 
     for store in hidden:
         try:
-            stores.attach(archives, store)
+            stores.attach(context, store)
             context.report.say(f"Brought back the storage {store.name}, which has nightly backups.")
         except Failed as error:
             if not is_forced:
@@ -36,9 +37,9 @@ def bring_back(context: Context, *, is_forced: bool) -> bool:
     return bool(hidden)
 
 
-def _list_hidden(archives: ArchiveReader, host: str) -> Iterator[Store]:
+def _list_hidden(places: PlaceReader, host: str) -> Iterator[Store]:
     """Yield the host's stores that Proxmox cannot read, and warn if that cannot be told."""
     try:
-        yield from stores.list_hidden(archives, host)
+        yield from stores.list_hidden(places, host)
     except Failed as error:
-        archives.context.report.warn(Problem(f"cannot look for nightly backups in the pools of {host}", str(error)))
+        places.context.report.warn(Problem(f"cannot look for nightly backups in the pools of {host}", str(error)))

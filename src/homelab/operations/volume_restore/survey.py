@@ -11,7 +11,7 @@ from homelab.k3s_manager.cluster.node_login import log_in_to_node
 from homelab.model import Facts, NodeFacts, VmFacts
 from homelab.operations.volume_restore.volumes import Volume, read_volumes
 from homelab.runtime.invocation import command
-from homelab.volume_backups.reader import ArchiveReader
+from homelab.volume_backups.archive_reader import ArchiveReader
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,8 @@ from homelab.model.notice import HEALTH_KINDS
 
 MAX_FINDINGS = 200
 MAX_TEXT_LENGTH = 2000
+MAX_CURE_LENGTH = 20_000
+"""A cure may have a command for each archive of several VMs."""
 
 
 def format_findings(findings: Sequence[HealthFinding]) -> list[dict[str, str | bool]]:
@@ -57,7 +59,7 @@ def parse_problem(what: str, why: str, cure: str) -> Problem:
 
 
 def _parse_lines(text: str) -> str:
-    return "\n".join(map(_parse_line, text[:MAX_TEXT_LENGTH].split("\n")))
+    return "\n".join(map(_parse_line, text[:MAX_CURE_LENGTH].split("\n")))
 
 
 def _parse_line(text: str) -> str:

@@ -13,7 +13,7 @@ from homelab.model import GIB, MIB, K3sFacts, VolumeRow
 from homelab.operations.volume_restore import archives, image, one_path, scratch, volumes
 from homelab.operations.volume_restore.scratch import Site
 from homelab.operations.volume_restore.volumes import Volume
-from homelab.volume_backups.reader import ArchiveReader
+from homelab.volume_backups.archive_reader import ArchiveReader
 from unit.backup_home import DATA_DISK, FIRST, LOCAL, LOCAL_LVM, NAS, SECOND, BackupHome, volume
 from unit.builders import OTHER_UUID, k3s_cluster, vm
 
@@ -145,8 +145,8 @@ def test_path_is_looked_for_on_its_own_drive(saved, path, expected):
     ],
 )
 def test_scratch_image_goes_where_it_is_safest_and_likely_to_fit(storage, backup_gib, expected):
-    full = Site(LOCAL._replace(name="full", free_bytes=16 * GIB), 100 * GIB, "/full")
-    sites = [Site(LOCAL_LVM, 400 * GIB), Site(NAS, 2000 * GIB, "/nas"), Site(LOCAL, 100 * GIB, "/local"), full]
+    full = Site(LOCAL._replace(name="full", free_bytes=10 * GIB), 10 * GIB, "/full")
+    sites = [Site(LOCAL_LVM, 40 * GIB), Site(NAS, 200 * GIB, "/nas"), Site(LOCAL, 10 * GIB, "/local"), full]
     backup = VolumeRow(f"{storage}:backup/a", "backup", backup_gib * GIB, 107)
 
     assert [site.storage.name for site in scratch.rank_sites(sites, backup, 200 * GIB)] == expected
