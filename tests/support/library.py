@@ -1,5 +1,8 @@
 """A photo library that does not compress, and the stores that take its backups."""
 
+import re
+from datetime import UTC, datetime
+
 from pvelab.lab import GIB
 from pvelab.proxmox.rules import storages
 from support.scenarios import world
@@ -23,6 +26,20 @@ def hold(lab, host, gib):
     lab.look(fill)
 
 
+def add_guest(lab, host, storage, size_gib, used_gib, vmid=200):
+    """The owner creates another guest with a thin disk."""
+    lab.shell(host, f"qm create {vmid} --name other{vmid} --memory 512 --scsi0 {storage}:{size_gib}")
+    fill_guest(lab, used_gib, vmid)
+
+
+def fill_guest(lab, gib, vmid=200):
+    def fill(state):
+        volumes = (volume for held in state.volumes.values() for volume in held.values())
+        next(volume for volume in volumes if volume.name.startswith(f"vm-{vmid}-disk")).used_bytes = int(gib * GIB)
+
+    lab.look(fill)
+
+
 def measure_free_gib(lab, host, storage):
     def measure(state):
         return storages.room(state, storages.find(state, storage), state.nodes[host]).available_bytes / GIB
@@ -38,6 +55,12 @@ def list_all_archives(lab):
         return [f"{node.hostname}:{path}" for node in nodes for path in node.files.sizes() if "-homelab-" in path]
 
     return sorted((path for path in lab.look(find) if path.endswith(".zst")), key=lambda path: path.split("/")[-1])
+
+
+def parse_time(path):
+    """Return the Unix time in the name of one of homelab's archives."""
+    text = re.search(r"\d{4}_[\d_]{5}-[\d_]{8}", path)[0]
+    return datetime.strptime(text, "%Y_%m_%d-%H_%M_%S").replace(tzinfo=UTC).timestamp()
 
 
 def change_store(lab, host, **fields):

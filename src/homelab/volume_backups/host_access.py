@@ -14,6 +14,7 @@ from homelab.context import Context
 STEP_TIMEOUT_S = 3600
 """For a command that reads a directory tree or frees a volume."""
 COPY_TIMEOUT_S = 24 * 3600
+SSH_FAILED = 255
 
 
 class Host(NamedTuple):
@@ -38,6 +39,10 @@ class Host(NamedTuple):
     def query(self, command: Sequence[str]) -> str:
         """Return the output of a quick command that only reads."""
         return checked.query(self.pve.root(self.via), self.forward(command)).stdout
+
+    def is_login_refused(self) -> bool:
+        """Return whether `via` cannot log in to this host."""
+        return bool(self.login) and self.pve.root(self.via).run(self.forward(["true"])).exit_code == SSH_FAILED
 
     def change(self, command: Sequence[str]) -> None:
         """Run a command that changes the backups, unless this run has lost the cluster lock."""

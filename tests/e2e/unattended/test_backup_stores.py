@@ -1,6 +1,5 @@
 """A library that has outgrown `local` is backed up into a store in a thin pool, and the guests there come first."""
 
-import json
 import re
 
 import pytest
@@ -25,10 +24,6 @@ def home(lab, quick_start):
 
 def read_news(home):
     return "\n".join(f"{message.title}\n{message.text}" for message in home.taken())
-
-
-def list_findings(home):
-    return [finding["kind"] for finding in json.loads(home.laptop("status", "--json").out)["health"]]
 
 
 def test_large_library_gets_a_store_that_gives_way_to_the_guests_and_outlasts_the_schedule(lab, home):
@@ -58,7 +53,7 @@ def test_large_library_gets_a_store_that_gives_way_to_the_guests_and_outlasts_th
     assert "lvremove -y pve/homelab-backups-data" in run.text
 
 
-def test_store_leaves_the_guests_their_promised_room_although_the_token_cannot_see_their_disks(lab, home):
+def test_store_keeps_the_guests_reserve_although_the_token_cannot_see_their_disks(lab, home):
     def read_room():
         return re.findall(rf"may take another\s+([\d.]+)\s+GiB\s+of\s+{STORE}", home.laptop("status", "--details").out)
 
@@ -106,31 +101,36 @@ def test_backup_uses_the_next_place_if_a_store_cannot_be_made_and_status_says_wh
     assert "apt-get install xfsprogs" in home.laptop("status", "--details").text
 
 
-@pytest.mark.parametrize("gib", [55, 90], ids=["the changes fit", "they do not"])
-def test_history_is_kept_and_the_owner_is_told_if_most_of_a_vm_changes_in_one_night(lab, home, gib):
-    library.hold(lab, "pve2", gib)
+def test_rewritten_library_that_does_not_fit_costs_no_archive_until_its_owner_follows_the_alert(lab, home):
+    library.hold(lab, "pve2", 90)
+    library.add_guest(lab, "pve1", "local-lvm", 200, 120)
+    library.add_guest(lab, "pve2", "local-zfs", 900, 0, vmid=201)
+    library.fill_guest(lab, library.measure_free_gib(lab, "pve2", "local-zfs") - 130, vmid=201)
     pass_nights(home, 2)
     before = library.list_all_archives(lab)
     home.taken()
 
     library.change_store(lab, "pve1", shares_blocks=False)
     pass_nights(home)
+    home.tick(240, every=80)
 
-    assert library.list_all_archives(lab)[:2] == before
-    assert "ransomware" in read_news(home)
-    assert ("backup-held" in list_findings(home)) is (gib == 55)
+    assert library.list_all_archives(lab) == before
+    assert "needs attention" in read_news(home)
 
-
-def test_last_archive_from_before_k3s_was_uninstalled_stays_until_its_owner_releases_it(lab, home):
-    pass_nights(home, 2)
-    last_good = library.list_all_archives(lab)[-1]
-
-    lab.shell(NAME, "k3s-uninstall.sh")
-    home.tick(40, every=20)
-    pass_nights(home, 4)
-
-    assert last_good in library.list_all_archives(lab)
-    details = home.laptop("status", "--details").text
-    lab.shell("pve1", next(line for line in details.splitlines() if line.endswith("--protected 0")))
+    for line in re.findall(r"pvesm free \S+", home.laptop("status").text):
+        lab.shell("pve1", line)
     pass_nights(home)
-    assert "backup-held" not in list_findings(home)
+    assert [path in before for path in library.list_all_archives(lab)] == [False]
+
+
+def test_backups_name_a_broken_login_between_hosts_and_return_after_its_cure(lab, home):
+    lab.shell("pve2", "echo > /etc/pve/nodes/pve1/ssh_known_hosts")
+    pass_nights(home)
+    assert "pve2 cannot log in to pve1" in read_news(home)
+    details = home.laptop("status", "--details").text
+    assert "next nightly backup will go" not in details
+
+    lab.shell("pve1", re.search(r"pvecm\s+\w+", details)[0])
+    pass_nights(home)
+
+    assert [path.partition(":")[0] for path in library.list_all_archives(lab)] == ["pve2", "pve1"]

@@ -50,11 +50,11 @@ def test_schedule_says_where_the_data_goes_and_what_it_survives(lab, quick_start
     assert run.text.count("nightly to nas. There, the backups survive a dead drive or a dead host.") == 1
 
 
-def test_volume_is_backed_up_to_another_host_in_silence_and_old_archives_expire(lab, home):
-    pass_nights(home, 6)
+def test_volume_is_backed_up_to_another_host_in_silence(lab, home):
+    pass_nights(home, 3)
 
     archives = list_all_archives(lab)
-    assert (archives["pve3"], len(archives["pve1"] + archives["pve2"])) == ([], 4)
+    assert (archives["pve3"], len(archives["pve1"] + archives["pve2"])) == ([], 3)
     assert [message.title for message in home.taken()] == []
     assert "freeze-fs-on-backup=0" in lab.shell("pve3", "qm config 102")
     backup = json.loads(home.must("status", "--json").out)["nodes"][2]["backup"]

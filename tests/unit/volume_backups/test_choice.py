@@ -47,15 +47,15 @@ def test_night_in_a_store_costs_growth_and_change(base_gib, gib):
 @pytest.mark.parametrize(
     ("place", "survival", "is_roomy"),
     [
-        pytest.param(folder(free=100), Survival.HOST, True, id="eight fit"),
-        pytest.param(folder(free=99), Survival.HOST, False, id="seven fit"),
-        pytest.param(folder(free=70, archives=OWN), Survival.HOST, True, id="with its own three"),
-        pytest.param(folder(free=300, size=400, holds_guests=True), Survival.HOST, True, id="in a fifth of a pool"),
+        pytest.param(folder(free=106), Survival.HOST, True, id="eight fit"),
+        pytest.param(folder(free=105), Survival.HOST, False, id="seven fit"),
+        pytest.param(folder(free=76, archives=OWN), Survival.HOST, True, id="with its own three"),
+        pytest.param(folder(free=300, size=430, holds_guests=True), Survival.HOST, True, id="in a fifth of a pool"),
         pytest.param(
-            folder(free=300, size=400, holds_guests=True, archives=OTHER), Survival.HOST, False, id="which others share"
+            folder(free=300, size=430, holds_guests=True, archives=OTHER), Survival.HOST, False, id="which others share"
         ),
-        pytest.param(folder(free=100), Survival.MISTAKE, False, id="less safe"),
-        pytest.param(folder(free=100, is_often_off=True), Survival.HOST, False, id="often off"),
+        pytest.param(folder(free=106), Survival.MISTAKE, False, id="less safe"),
+        pytest.param(folder(free=106, is_often_off=True), Survival.HOST, False, id="often off"),
         pytest.param(store(), Survival.HOST, False, id="another store"),
     ],
 )
@@ -66,10 +66,10 @@ def test_store_is_needed_unless_an_equally_safe_folder_has_room_for_eight_archiv
 @pytest.mark.parametrize(
     ("places", "choice"),
     [
-        pytest.param([store(), folder(free=100)], ("f", []), id="a roomy folder before a store"),
-        pytest.param([folder(free=99), store()], ("store", []), id="a store before a tight folder"),
-        pytest.param([(store(), Survival.MISTAKE), folder(free=30)], ("f", []), id="safety first"),
-        pytest.param([folder(free=25, archives=OWN), folder("free", free=30)], ("free", []), id="no deletion"),
+        pytest.param([store(), folder(free=106)], ("f", []), id="a roomy folder before a store"),
+        pytest.param([folder(free=105), store()], ("store", []), id="a store before a tight folder"),
+        pytest.param([(store(), Survival.MISTAKE), folder(free=31)], ("f", []), id="safety first"),
+        pytest.param([folder(free=25, archives=OWN), folder("free", free=31)], ("free", []), id="no deletion"),
         pytest.param(
             [folder(free=25, archives=OWN), (store(), Survival.DRIVE)], ("f", ["a5"]), id="not at less safety"
         ),

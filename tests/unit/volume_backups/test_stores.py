@@ -68,7 +68,7 @@ def test_first_backup_of_a_large_vm_creates_a_store_as_large_as_its_pool_allows_
     assert list_warnings(context) == []
 
 
-@pytest.mark.parametrize(("gib", "added"), [(8, []), (70, [HDD])], ids=["a small VM", "a large disk"])
+@pytest.mark.parametrize(("gib", "added"), [(7, []), (70, [HDD])], ids=["a small VM", "a large disk"])
 def test_no_store_is_created_beside_a_folder_with_room_for_eight_archives(tmp_path, gib, added):
     home = StoreHome(tmp_path, *added)
     home.hold(gib)
