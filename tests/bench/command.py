@@ -22,6 +22,7 @@ from bench import (
     recovery,
     repair,
     resize,
+    rooms,
     runbook,
     speed,
     startup,
@@ -51,6 +52,7 @@ BY_OPTION = {
     "--runbook": runbook,
     "--volume": volume,
     "--library": library,
+    "--rooms": rooms,
     "--store": store,
 }
 """The benchmarks that the first argument selects. `speed` takes no argument, and all others belong to `recovery`."""

@@ -2,13 +2,14 @@
 
 It grows from 60 to 90 GiB, and must be backed up every night, with its full history. It then grows by 5 GiB a night
 until the backups end, of which the owner must have been warned. No pool may get nearly full.
+
+With `--neighbour`, each host has another guest with a thin disk of 100 GiB, which holds 40 GiB.
 """
 
 import argparse
 import re
 import sys
 from dataclasses import replace
-from datetime import UTC, datetime
 
 from bench.common.household import open_home
 from pvelab.lab import GIB, LOCAL, LOCAL_LVM, NodeSpec
@@ -22,10 +23,12 @@ HOMES = {f"{count}-{kind}": (count, pool) for count in (1, 3) for kind, pool in 
 NIGHTS = 60
 FIRST_GIB, PROMISED_GIB, STEP_GIB, DISK_GIB = 60, 90, 5, 150
 MIN_HISTORY_DAYS = 28
+NEIGHBOUR_GIB, NEIGHBOUR_USED_GIB = 100, 40
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--home", choices=HOMES, help="only the home with this many hosts and this kind of pool")
+    parser.add_argument("--neighbour", action="store_true", help="add another guest to each pool")
 
 
 def main(arguments: argparse.Namespace) -> int:
@@ -36,7 +39,7 @@ def main(arguments: argparse.Namespace) -> int:
         hosts = tuple(NodeSpec(f"pve{n + 1}", 4, 16_384, (LOCAL, pool), disk_storage=pool.name) for n in range(count))
         with open_home(hosts, is_exact=False) as home:
             say(f"{name}:")
-            problems = GrowingHome(home, [host.name for host in hosts], pool).live()
+            problems = GrowingHome(home, [host.name for host in hosts], pool).live(has_neighbours=arguments.neighbour)
         say(f"  {'; '.join(problems) or 'ok'}")
         has_failed = has_failed or bool(problems)
     return int(has_failed)
@@ -50,9 +53,11 @@ class GrowingHome:
         self.least_free_gib = pool.size_bytes / GIB
         self.titles: list[str] = []
 
-    def live(self) -> list[str]:
+    def live(self, *, has_neighbours: bool) -> list[str]:
         """Return the problems."""
         self._set_up()
+        for vmid, host in enumerate(self.hosts if has_neighbours else (), start=200):
+            library.add_guest(self.home.lab, host, self.pool.name, NEIGHBOUR_GIB, NEIGHBOUR_USED_GIB, vmid)
         sizes = [FIRST_GIB + (PROMISED_GIB - FIRST_GIB) * night / (NIGHTS - 1) for night in range(NIGHTS)]
         missed_count = sum(not self._pass_night(gib) for gib in sizes)
         ages = self._list_ages()
@@ -66,11 +71,12 @@ class GrowingHome:
         for _ in range(3 * has_ended):
             self._pass_night(largest_gib + STEP_GIB)
         say(f"  the largest library that is backed up has {largest_gib} GiB{'' if has_ended else ' or more'}")
+        say(f"  at the end, the archives are {', '.join(map(str, self._list_ages()))} days old")
         say(f"  the least free space in any pool was {self.least_free_gib:.0f} GiB")
 
         checks = {
             f"{missed_count} nights have no backup": missed_count,
-            "the history is too short": max(ages) < MIN_HISTORY_DAYS or ages[:3] != [0, 1, 2],
+            "the history is too short": max(ages) < MIN_HISTORY_DAYS or ages[:14] != list(range(14)),
             "the backups have ended without a warning": has_ended and not is_warned,
             "their end is no alert": has_ended and not any(title.endswith("needs attention") for title in self.titles),
             "a pool was nearly full": self.least_free_gib * GIB < self.pool.size_bytes / 10,
@@ -100,9 +106,8 @@ class GrowingHome:
 
     def _list_ages(self) -> list[int]:
         """Return the ages of the archives in days, the newest first."""
-        days = (re.search(r"\d{4}_\d\d_\d\d", path)[0] for path in library.list_all_archives(self.home.lab))
-        times = (datetime.strptime(day, "%Y_%m_%d").replace(tzinfo=UTC).timestamp() for day in days)
-        return sorted(int((self.home.clock.now() - time) // DAY_S) for time in times)
+        days = (library.parse_time(path) // DAY_S for path in library.list_all_archives(self.home.lab))
+        return sorted(int(self.home.clock.now() // DAY_S - day) for day in days)
 
 
 def say(text: str) -> None:
