@@ -90,5 +90,5 @@ def test_volume_that_has_outgrown_its_room(lab, quick_start, screens):
 
     day = read_day(home)
 
-    assert (len(list_archives(lab, "pve1")), day.text.count("ALERT"), day.exit_code) == (2, 2, 0)
+    assert (len(list_archives(lab, "pve1")), day.text.count("ALERT"), day.exit_code) == (2, 3, 0)
     assert day.text == screens

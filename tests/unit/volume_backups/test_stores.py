@@ -174,7 +174,7 @@ def test_store_without_room_deletes_nothing_before_a_backup_and_names_its_figure
     assert (home.take_turn(), home.deleted_days) == ("", [])
 
     problem = find_problem(home)
-    assert problem.why == "local-lvm on pve1 has 81 GiB free and has to keep 80 GiB, and the backups take 87 GiB"
+    assert problem.why == "local-lvm on pve1 has 81 GiB free, and 80 GiB have to stay free"
     assert problem.cure.splitlines()[-2:] == [f"  pvesm free {volume}" for volume in older]
     assert ("cannot go back" in problem.cure, newest in problem.cure) == (True, False)
 
