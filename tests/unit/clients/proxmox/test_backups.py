@@ -9,7 +9,6 @@ from homelab.clients.proxmox.backups import (
     find_last_at_risk,
     find_last_backup,
     list_all_backups,
-    list_nightly,
 )
 from homelab.clients.proxmox.nightly_unit import parse_archive_name
 from homelab.clients.proxmox.parsers import parse_backup_jobs, parse_volumes
@@ -203,8 +202,8 @@ def test_search_of_all_hosts_lists_each_storage_once_and_the_newest_backup_first
         (by_hand.volume, NIGHTLY_AT + 1),
         (NIGHTLY, NIGHTLY_AT),
     ]
-    assert [row.host for row in list_nightly(listing, vm().config.uuid)] == ["pve3"]
-    assert list_nightly(listing, "0123abcd-0000") == []
+    assert [row.host for row in listing.find_history(vm())] == ["pve3"]
+    assert listing.find_history(vm({"smbios1": "uuid=0123abcd-0000-4000-8000-000000000001"})) == []
     assert find_last_backup(pve, vm(node="pve2"), listing=listing).host == "pve2"
 
 
