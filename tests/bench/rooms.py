@@ -21,7 +21,7 @@ from pvelab.proxmox import store_volume
 from pvelab.spec import StorageSpec
 from support import library
 from support.quick_start import QuickStart
-from support.scenarios.nights import DAY_S, begin_night, is_locked
+from support.scenarios.nights import DAY_S, begin_night
 
 NIGHTS = 40
 HOST = "pve1"
@@ -42,7 +42,10 @@ def main(arguments: argparse.Namespace) -> int:
     for seed in range(arguments.seed, arguments.seed + arguments.homes):
         random = Random(seed)
         pool = POOLS[random.choice(sorted(POOLS))]
-        disks = [StorageSpec(DISK, "dir", ("backup",), gib * GIB) for gib in random.choice([(), (), (250,)])]
+        disks = [
+            StorageSpec(DISK, "dir", ("backup",), gib * GIB, f"/mnt/pve/{DISK}", "hdd")
+            for gib in random.choice([(), (), (250,)])
+        ]
         churn_gib = random.choice([0.3, 3, 8])
         host = NodeSpec(HOST, 4, 16_384, (LOCAL, pool, *disks), disk_storage=pool.name)
         with open_home(host, is_exact=False) as home, pytest.MonkeyPatch.context() as patch:
@@ -91,7 +94,7 @@ class RandomHome:
         is_cut = self.random.random() < 0.05
         self.lab.fault("slow-imports", seconds=3600 * is_cut)
         begin_night(home)
-        if is_cut and is_locked(self.lab, HOST):
+        if is_cut and any(vm["config"].get("lock") for vm in self.lab.snapshot()["vms"].values()):
             self._cut_power()
         self.lab.fault("slow-imports", seconds=0)
         home.tick(20, every=20)

@@ -2,10 +2,10 @@
 
 import re
 from datetime import UTC, datetime
+from functools import partial
 
 from pvelab.lab import GIB
 from pvelab.proxmox.rules import storages
-from support.scenarios import world
 
 SYSTEM_GIB = 8
 """What Ubuntu, k3s and the apps' images take beside the library."""
@@ -13,17 +13,17 @@ SYSTEM_GIB = 8
 
 def hold(lab, host, gib):
     """The VM of this host now holds such a library beside its system, and its backups take no time."""
-    vm = world.vm_on(lab, host)[1]
+    (vm,) = (vm for vm in lab.snapshot()["vms"].values() if vm["node"] == host and "scsi20" in vm["config"])
     data_disk = vm["config"]["scsi20"].partition(",")[0]
-    lab.fault("pod-data", machine=vm["config"]["name"], gib=0)  # or the old file would take room beside the new one
-    lab.fault("pod-data", machine=vm["config"]["name"], gib=gib + SYSTEM_GIB)
 
-    def fill(state):
+    def fill(state, used_gib):
         state.timings.import_bytes_per_s = 1000 * GIB
         volumes = (volume for held in state.volumes.values() for volume in held.values())
-        next(volume for volume in volumes if volume.volid == data_disk).used_bytes = int((gib + SYSTEM_GIB) * GIB)
+        next(volume for volume in volumes if volume.volid == data_disk).used_bytes = int(used_gib * GIB)
 
-    lab.look(fill)
+    for used_gib in (0, gib + SYSTEM_GIB):  # or the old file would take room beside the new one
+        lab.fault("pod-data", machine=vm["config"]["name"], gib=used_gib)
+        lab.look(partial(fill, used_gib=used_gib))
 
 
 def add_guest(lab, host, storage, size_gib, used_gib, vmid=200):
