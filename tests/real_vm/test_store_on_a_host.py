@@ -44,10 +44,8 @@ class Store:
 
     def format_backup(self, night: int, *, previous: int | None, min_free_bytes: int = 0) -> str:
         folder = f"{self.path}/dump"
-        paths = [f"{folder}/part", "" if previous is None else f"{folder}/{previous}"]
-        writer = shlex.join(
-            ["python3", "-I", "-c", backup_store.read_program(nightly_unit.WRITER), *paths, str(min_free_bytes)]
-        )
+        sharing = nightly_unit.Sharing("" if previous is None else str(previous), min_free_bytes)
+        writer = shlex.join(nightly_unit.format_writer(f"{folder}/part", sharing))
         return f"{format_stream(night)} | {writer} && zstd -tq <{folder}/part && mv {folder}/part {folder}/{night}"
 
     def has_backup(self, night: int) -> bool:

@@ -16,7 +16,7 @@ DISCARD_S = 6
 
 
 def pad(size_bytes: int) -> int:
-    """Return the size of an archive in a store, where each 64 KiB that do not compress take another block."""
+    """Return the size of one of homelab's archives, where each 64 KiB that do not compress take another block."""
     return size_bytes * 17 // 16
 
 

@@ -73,7 +73,7 @@ def test_no_store_is_created_beside_a_folder_with_room_for_eight_archives(tmp_pa
     home = StoreHome(tmp_path, *added)
     home.hold(gib)
 
-    assert ("dd of=" in home.take_turn(), home.scripts) == (True, [])
+    assert (" folder /" in home.take_turn(), home.scripts) == (True, [])
 
 
 @pytest.mark.parametrize("percent", [81, 0], ids=["nearly full", "unknown"])

@@ -1,4 +1,4 @@
-"""Runs the line of a nightly backup in a real bash, with the real dd, prlimit, zstd, mv and rm.
+"""Runs the line of a nightly backup in a real bash, with the real writer, zstd, mv and rm.
 
 vzdump and ssh are stand-ins, which fail as their environment tells them to. The stand-in for ssh runs its command on
 this machine, and in a session of its own, which a signal to the unit's processes does not reach.
@@ -29,7 +29,7 @@ from homelab.clients.proxmox.nightly_unit import (
 from unit.builders import vm
 
 pytestmark = [
-    pytest.mark.skipif(sys.platform != "linux", reason="a host has GNU dd and prlimit"),
+    pytest.mark.skipif(sys.platform != "linux", reason="the writer needs Linux"),
     pytest.mark.skipif(not shutil.which("zstd"), reason="zstd is not installed"),
 ]
 
@@ -110,9 +110,9 @@ def wait_for_end(unit: subprocess.Popen[bytes]) -> int:
 
 @pytest.fixture(scope="module")
 def stream(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An archive of which one half is larger than a block of dd and a pipe's buffer together."""
+    """An archive of which one half is larger than a batch of the writer and a pipe's buffer together."""
     path = tmp_path_factory.mktemp("vzdump") / "stream"
-    subprocess.run(["zstd", "-q1", "-o", path], input=random.Random(0).randbytes(9 << 20), check=True)
+    subprocess.run(["zstd", "-q1", "-o", path], input=random.Random(0).randbytes(18 << 20), check=True)
     return path
 
 
@@ -123,6 +123,7 @@ def make_host(tmp_path: Path, stream: Path, place: str) -> Host:
     for name, text in (("vzdump", VZDUMP), ("ssh", SSH)):
         (programs / name).write_text(text)
         (programs / name).chmod(0o755)
+    (programs / "python3").symlink_to(sys.executable)
 
     shell = LOCAL_SHELL if place == "same host" else format_login("pve2", "pve2.invalid")
     environment = {"PATH": f"{programs}:{os.environ['PATH']}", "HOME": str(tmp_path), "STREAM": str(stream)}
@@ -139,11 +140,15 @@ def remote(tmp_path: Path, stream: Path) -> Host:
     return make_host(tmp_path, stream, "another host")
 
 
+def unpack(archive: bytes) -> bytes:
+    return subprocess.run(["zstd", "-dc"], input=archive, capture_output=True, check=True).stdout
+
+
 def assert_whole_archive(host: Host) -> None:
     (name,) = host.list_files()
     assert parse_archive_name(f"local:backup/{name}") == (NOW, "5d1c07aa")
     assert stat.S_IMODE((host.folder / name).stat().st_mode) == 0o600
-    assert (host.folder / name).read_bytes() == host.stream
+    assert unpack((host.folder / name).read_bytes()) == unpack(host.stream)
 
 
 def test_whole_archive_gets_its_name_and_only_root_can_read_it(host: Host) -> None:
@@ -172,12 +177,9 @@ def test_failure_spares_the_other_files_of_the_folder(host: Host) -> None:
     assert host.list_files() == others
 
 
-def test_archive_may_reach_the_size_limit_but_not_pass_it(host: Host) -> None:
+def test_archive_that_would_pass_the_size_limit_leaves_no_file(host: Host) -> None:
     assert host.back_up(len(host.stream) - 1) != 0
     assert host.list_files() == []
-
-    assert host.back_up(len(host.stream)) == 0
-    assert_whole_archive(host)
 
 
 def test_missing_folder_is_not_created(host: Host) -> None:
@@ -197,7 +199,7 @@ def test_folder_that_refuses_the_file_gets_no_archive(host: Host) -> None:
     assert host.list_files() == []
 
 
-@pytest.mark.parametrize("command", ["* dd *", "* mv *"], ids=["write", "rename"])
+@pytest.mark.parametrize("command", ["*python3 *", "* mv *"], ids=["write", "rename"])
 def test_failed_login_leaves_no_file(remote: Host, command: str) -> None:
     assert remote.back_up(SSH_FAILS_FOR=command) != 0
     assert remote.list_files() == []

@@ -1,4 +1,4 @@
-"""The writer of a store's archives, with real files, the real libzstd and the real zstd command.
+"""The writer of the archives, with real files, the real libzstd and the real zstd command.
 
 The blocks that XFS would share are copied here. `scripts/real-vm store` shows that they take no room in a store.
 """
@@ -23,7 +23,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from homelab.clients.proxmox import nightly_unit, share_blocks
+from homelab.clients.proxmox import nightly_unit
+from homelab.clients.proxmox.host_programs import write_archive
 from support.vma_streams import BLOCK_BYTES, CLUSTER_BYTES, Cluster, format_stream, list_photos
 
 pytestmark = pytest.mark.skipif(
@@ -34,6 +35,7 @@ pytestmark = pytest.mark.skipif(
 MIB = 1 << 20
 PHOTO_FRAME_BYTES = CLUSTER_BYTES + BLOCK_BYTES
 PHOTOS = list(list_photos(8))
+OLD_ARCHIVE = Path(__file__).parents[4] / "data/archives/release-1.30.vma.zst"
 
 
 def join(clusters, night=0):
@@ -41,7 +43,7 @@ def join(clusters, night=0):
 
 
 def write(part, stream, previous="", min_free_bytes=0):
-    share_blocks.write_archive(io.BytesIO(stream), str(part), str(previous), min_free_bytes)
+    write_archive.write_archive(io.BytesIO(stream), "store", str(part), min_free_bytes, str(previous))
     return part
 
 
@@ -80,6 +82,7 @@ clusters = st.builds(
     st.sampled_from([0, 1, 2, 255]),
     st.integers(0, 5) | st.sampled_from([1023, 1024, 2**32 - 1]),
     st.builds(make_content, st.integers(0, 3), st.sampled_from([0, 1, 2, 16])),
+    st.none(),
 )
 
 
@@ -213,7 +216,7 @@ def test_previous_archive_that_is_cut_during_the_backup_fails_it(tmp_path, previ
             return super().read(size)
 
     with pytest.raises(OSError, match="could not be shared"):
-        share_blocks.write_archive(Stream(join(PHOTOS)), str(tmp_path / "part"), str(previous), 0)
+        write_archive.write_archive(Stream(join(PHOTOS)), "store", str(tmp_path / "part"), 0, str(previous))
 
 
 def test_leftover_of_a_power_cut_is_replaced(tmp_path):
@@ -241,6 +244,40 @@ def test_shared_blocks_do_not_count_against_the_limit(tmp_path, previous, monkey
     part = write(tmp_path / "part", join(PHOTOS, night=1), previous, min_free_bytes=100 * MIB)
 
     assert unpack(part) == join(PHOTOS, night=1)
+
+
+def test_folder_gets_each_byte_once_and_in_order(tmp_path, monkeypatch):
+    part, writes, write_at = tmp_path / "part", [], os.pwrite
+
+    def note(fd, data, offset):
+        writes.append(offset - os.fstat(fd).st_size)
+        return write_at(fd, data, offset)
+
+    monkeypatch.setattr(os, "pwrite", note)
+
+    write_archive.write_archive(io.BytesIO(join(list_photos(20))), "folder", str(part), 100 * MIB)
+
+    assert (set(writes), unpack(part)) == ({0}, join(list_photos(20)))
+
+
+def test_archive_in_a_folder_may_reach_its_limit_but_not_pass_it(tmp_path, previous):
+    size_bytes, part = previous.stat().st_size, tmp_path / "part"
+
+    write_archive.write_archive(io.BytesIO(join(PHOTOS)), "folder", str(part), size_bytes)
+    assert part.read_bytes() == previous.read_bytes()
+
+    with pytest.raises(OSError, match=nightly_unit.OVER_LIMIT):
+        write_archive.write_archive(io.BytesIO(join(PHOTOS)), "folder", str(part), size_bytes - 1)
+    assert part.stat().st_size < size_bytes
+
+
+def test_archive_of_release_1_30_shares_its_blocks(tmp_path, shared_sizes):
+    stream = join(Cluster(1, number, bytes([number + 1]) * CLUSTER_BYTES) for number in range(3))
+    assert unpack(OLD_ARCHIVE) == stream
+
+    part = write(tmp_path / "part", stream, OLD_ARCHIVE)
+
+    assert (unpack(part), sum(shared_sizes)) == (stream, 3 * BLOCK_BYTES)
 
 
 def test_short_write_fails_the_backup(tmp_path, monkeypatch):
@@ -279,23 +316,22 @@ def test_failure_of_libzstd_fails_the_backup(tmp_path, monkeypatch):
 def test_program_ends_with_its_exit_code_and_one_line(
     tmp_path, monkeypatch, capsys, name, min_free_bytes, exit_code, cause
 ):
-    monkeypatch.setattr(sys, "argv", ["-c", str(tmp_path / name), "", str(min_free_bytes)])
+    monkeypatch.setattr(sys, "argv", ["-c", "store", str(tmp_path / name), "", str(min_free_bytes)])
     monkeypatch.setattr(sys, "stdin", SimpleNamespace(buffer=io.BytesIO(b"stream")))
 
     with pytest.raises(SystemExit) as ended:
-        runpy.run_path(share_blocks.__file__, run_name="__main__")
+        runpy.run_path(write_archive.__file__, run_name="__main__")
 
     assert ended.value.code == exit_code
     assert capsys.readouterr() == ("", cause and f"cannot write {tmp_path / name}: {cause}\n")
 
 
-def test_source_alone_writes_a_private_archive_from_a_pipe(tmp_path):
-    source = Path(share_blocks.__file__).read_text()
+@pytest.mark.parametrize("limit", [100 * MIB, nightly_unit.Sharing("", 0)], ids=["in a folder", "in a store"])
+def test_source_alone_writes_a_private_archive_from_a_pipe(tmp_path, limit):
     part = tmp_path / "part"
+    _, *words = nightly_unit.format_writer(str(part), limit)
 
-    subprocess.run(
-        [sys.executable, "-IS", "-c", source, part, "", "0"], input=join(PHOTOS, night=1), umask=0, check=True
-    )
+    subprocess.run([sys.executable, "-S", *words], input=join(PHOTOS, night=1), umask=0, check=True)
 
     assert unpack(part) == join(PHOTOS, night=1)
     assert stat.S_IMODE(part.stat().st_mode) == 0o600
