@@ -13,13 +13,8 @@ def read_file(name: str) -> str:
     return resources.files(PACKAGE).joinpath(name).read_text(encoding="utf-8")
 
 
-def format_python_command(module: str, *arguments: str) -> list[str]:
-    """Return the command that runs this module on a host."""
-    return ["python3", "-I", "-c", _join_modules(module), *arguments]
-
-
 @cache
-def _join_modules(main: str) -> str:
+def join_modules(main: str) -> str:
     """Return the module as one program, in which those that it imports from come first. So no name may be in two."""
     sources: dict[str, str] = {}
 

@@ -130,7 +130,7 @@ def test_nothing_is_mounted_outside_a_private_namespace(monkeypatch, tmp_path, c
 
 @pytest.mark.parametrize("program", ["write_archive", "show_drive"])
 def test_joined_program_needs_only_the_python_of_proxmox_8_and_defines_no_name_twice(program):
-    tree = ast.parse(source.format_python_command(program)[-1], feature_version=(3, 11))
+    tree = ast.parse(source.join_modules(program), feature_version=(3, 11))
 
     imported = {node.module for node in tree.body if isinstance(node, ast.ImportFrom)}
     imported |= {name.name for node in tree.body if isinstance(node, ast.Import) for name in node.names}
@@ -143,8 +143,8 @@ def test_joined_program_needs_only_the_python_of_proxmox_8_and_defines_no_name_t
 
 def test_source_alone_refuses_an_archive_without_an_index(tmp_path):
     (tmp_path / "archive").write_bytes(bytes(99))
-    _, *words = source.format_python_command("show_drive", str(tmp_path / "archive"), "scsi0", "true")
+    words = [sys.executable, "-IS", "-", tmp_path / "archive", "scsi0", "true"]
 
-    result = subprocess.run([sys.executable, "-S", *words], capture_output=True, text=True, check=False)
+    result = subprocess.run(words, input=source.join_modules("show_drive"), capture_output=True, text=True, check=False)
 
     assert (result.returncode, result.stderr) == (show_drive.UNREADABLE, "it has no complete index\n")
