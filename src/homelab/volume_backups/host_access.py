@@ -49,10 +49,15 @@ class Host(NamedTuple):
         self.pve.run_backup_command(self.via, self.forward(command))
 
     def output(
-        self, command: Sequence[str], accept: checked.Accept | None = None, *, timeout_s: float = STEP_TIMEOUT_S
+        self,
+        command: Sequence[str],
+        accept: checked.Accept | None = None,
+        *,
+        stdin: bytes | None = None,
+        timeout_s: float = STEP_TIMEOUT_S,
     ) -> str:
         """Return the output of a long command. `accept` may take a failure for an answer."""
-        result = self.pve.root(self.via).run(self.forward(command), timeout_s=timeout_s)
+        result = self.pve.root(self.via).run(self.forward(command), stdin=stdin, timeout_s=timeout_s)
         if result.exit_code and not (accept and accept(result)):
             raise node_command_error(checked.Failure(command, result))
         return result.stdout

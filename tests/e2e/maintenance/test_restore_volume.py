@@ -55,6 +55,9 @@ def test_files_come_back_from_a_nightly_backup_on_another_host(lab, quick_start)
     home = quick_start("healthy")
     add_app(lab)
     pass_nights(home)
+    lab.shell(NAME, f"rm {VOLUME}/one.jpg")
+    (row,) = (line for line in home.must("restore-volume", CLAIM, "--list").out.splitlines() if "one.jpg" in line)
+    assert row.split()[:3] == ["missing", "9", "B"]
     write(lab, "damaged")
     uid = pod_uid(lab)
 
@@ -64,6 +67,7 @@ def test_files_come_back_from_a_nightly_backup_on_another_host(lab, quick_start)
     run = home.must("restore-volume", CLAIM, typed="y\n")
 
     assert (read_files(lab), list_scratch(lab), pod_uid(lab) != uid) == (RESTORED, [], True)
+    assert not any("homelab-unpack" in request.what for request in lab.requests)
     listed = json.loads(home.must("restore-volume", "--json").out)
     (claim,), (backup,), (aside,) = listed["claims"], listed["backups"], listed["set_aside"]
     assert (claim["claim"], claim["backups"], backup["host"] != "pve3") == (CLAIM, [backup["backup"]], True)

@@ -13,18 +13,13 @@ import shlex
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from importlib import resources
 from itertools import count
 
+from homelab.clients.proxmox.host_programs.source import read_file
 from homelab.clients.ssh.shell import CommandResult, RunningCommand, Shell, connection_lost_error, timeout_error
 from homelab.runtime import activity
 
 _RESPONSE = re.compile(r"(?P<number>[0-9]{1,9}):(?P<code>[0-9]{1,3}):(?P<out>[0-9a-f]*):(?P<err>[0-9a-f]*)")
-
-
-def read_program() -> str:
-    """Return the text of the Perl program."""
-    return resources.files("homelab.clients.proxmox").joinpath("pvesh_reader.pl").read_text("utf-8")
 
 
 class _Session:
@@ -106,7 +101,7 @@ class PveshReader:
         """Return the current session. One that has ended is replaced, unless the program never started."""
         with self._lock:
             if self._session is None or (self._session.has_ended and self._session.has_started):
-                self._session = _Session(self._shell.start(self._as_root(["perl", "-e", read_program()])))
+                self._session = _Session(self._shell.start(self._as_root(["perl", "-e", read_file("pvesh_reader.pl")])))
             return self._session
 
     def _ask(self, session: _Session, command: Sequence[str], timeout_s: float) -> CommandResult | None:

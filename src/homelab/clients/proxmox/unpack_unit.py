@@ -2,9 +2,10 @@
 
 import re
 from collections.abc import Sequence
-from importlib import resources
 
+from homelab.clients.proxmox.host_programs.source import read_file
 from homelab.clients.proxmox.parsers import Row, get_text
+from homelab.clients.ssh.shell import CommandResult
 
 NAME = "homelab-unpack"
 POOL_PREFIX = "homelab-scratch-"
@@ -12,13 +13,15 @@ POOL_PREFIX = "homelab-scratch-"
 MAX_DURATION_S = 24 * 3600
 NO_ROOM = 28
 """The exit code if the storage is running out of room."""
+FULL_STORAGE = re.compile(r"failed \(-(28|122)\)|No space left on device|Disk quota exceeded")
+"""Matches `vma: restore failed - blk_pwrite to drive-scsi0 failed (-28)`, when the script has noticed too late."""
 PROGRESS = re.compile(rb"progress (\d+)%")
 """Both vma and pbs-restore print lines such as `progress 12% (read 4123262976 bytes, ...`."""
 PBS_PORT = "8007"
 
 
 def read_script() -> bytes:
-    return resources.files("homelab.clients.proxmox").joinpath("unpack_drive.sh").read_bytes()
+    return read_file("unpack_drive.sh").encode()
 
 
 def format_command(arguments: Sequence[str]) -> list[str]:
@@ -27,6 +30,10 @@ def format_command(arguments: Sequence[str]) -> list[str]:
     options = (f"--unit={NAME}", "--collect", "--quiet", "--wait", "--pipe", *properties)
     escaped = [word.replace("$", "$$") for word in arguments]  # systemd would expand a single $
     return ["systemd-run", *options, "bash", "-s", "--", *escaped]
+
+
+def has_lacked_room(result: CommandResult) -> bool:
+    return result.exit_code == NO_ROOM or FULL_STORAGE.search(result.stderr) is not None
 
 
 def describe_backup_server(settings: Row) -> list[str]:

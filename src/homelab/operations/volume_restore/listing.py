@@ -49,7 +49,7 @@ def run(context: Context) -> int:
     _print_table(report, ("NODE", "SET ASIDE"), set_aside, "")
     if volumes and backups:
         report.say(f"To bring a claim's files back, run `{command('restore-volume CLAIM')}`.")
-        report.say("For one file or folder, add its path: CLAIM/PATH.")
+        report.say("For one file or folder, add its path: CLAIM/PATH. To see the old files first, add --list.")
     return ExitCode.OK
 
 

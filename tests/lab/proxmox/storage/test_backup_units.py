@@ -38,10 +38,13 @@ def ssh_to(lab, host):
     return f"ssh -e none -o BatchMode=yes -o ServerAliveInterval=15 {trust} root@{address}"
 
 
-def start(lab, host="pve1", *, folder=FOLDER, limit_gib=50, vzdump=VZDUMP, max_s=21600, stop=GENTLE_STOP):
+def start(lab, host="pve1", *, folder=FOLDER, limit_gib=50, vzdump=VZDUMP, max_s=21600, stop=GENTLE_STOP, is_old=True):
     shell = "sh -c" if host == "pve1" else ssh_to(lab, host)
     part, file = shlex.quote(f"{folder}/{PART}"), shlex.quote(f"{folder}/{FILE}")
     write = f"umask 077 && prlimit --fsize={limit_gib * GIB} --core=0 dd of={part} bs=4M oflag=dsync status=none"
+    if not is_old:
+        pipe = f"zstd -dc | python3 -I -c copy_file_range folder {part} {limit_gib * GIB}"
+        write = f"bash -o pipefail -c {shlex.quote(pipe)}"
     name = f"zstd -tq {part} && mv {part} {file}"
     discard = f"{shell} {shlex.quote(f'rm -f {part}')}"
     line = f"trap {shlex.quote(discard)} EXIT; {vzdump} | {shell} {shlex.quote(write)} && {shell} {shlex.quote(name)}"
@@ -95,6 +98,25 @@ def test_archive_gets_its_name_and_mode_when_it_is_complete(lab, host):
     assert mode == "600"
     assert [(row["vmid"], row["ctime"]) for row in listed(lab, host)] == [(100, int(changed_at))]
     assert "Deactivated successfully" in journal(lab)
+
+
+@pytest.mark.parametrize(("is_old", "expected"), [(True, "it has no complete index\n74\n"), (False, "0\n")])
+def test_only_an_archive_of_the_writer_is_padded_and_can_be_shown(lab, is_old, expected):
+    start(lab, is_old=is_old)
+    wait(lab, 700)
+
+    def show(drive):
+        return lab.shell("pve1", f"echo /srv/drive.raw | python3 -I - {FOLDER}/{FILE} {drive} true 2>&1; echo $?")
+
+    assert (show("scsi0"), show("scsi1").endswith("74\n")) == (expected, True)
+    assert (listed(lab)[0]["size"] > 4.2 * GIB) != is_old
+
+
+def test_writer_stops_at_the_size_limit_of_a_folder_and_says_so(lab):
+    start(lab, limit_gib=4, is_old=False)
+    wait(lab, 700)
+
+    assert (files(lab), "needs more room than it may take" in journal(lab)) == ([], True)
 
 
 def test_renamed_archive_is_not_pruned_and_can_be_protected(lab):

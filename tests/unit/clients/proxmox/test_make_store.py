@@ -7,12 +7,13 @@ import os
 import shutil
 import signal
 import subprocess
-from importlib import resources
 from itertools import count
 
 import pytest
 
-SCRIPT = resources.files("homelab.clients.proxmox").joinpath("make_store.sh").read_text()
+from homelab.clients.proxmox.host_programs.source import read_file
+
+SCRIPT = read_file("make_store.sh")
 STORAGE = "homelab-pool-pve1"
 POOLS = {"lvmthin": "pve/data", "zfspool": "rpool/data"}
 VOLUMES = {"lvmthin": "dev/pve/homelab-backups-data", "zfspool": "dev/zvol/rpool/data/homelab-backups"}

@@ -10,7 +10,7 @@ from homelab.errors import Failed, Problem
 from homelab.k3s_manager.backup import archive, retention
 from homelab.k3s_manager.backup.manifest import POD_HOST_PATH, VolumeRecord
 from homelab.model import GIB, MIB, K3sFacts, VolumeRow
-from homelab.operations.volume_restore import archives, image, one_path, scratch, volumes
+from homelab.operations.volume_restore import archives, entries, image, one_path, scratch, volumes
 from homelab.operations.volume_restore.scratch import Site
 from homelab.operations.volume_restore.volumes import Volume
 from homelab.volume_backups.archive_reader import ArchiveReader
@@ -21,6 +21,7 @@ STORAGE = "/var/lib/rancher/k3s/storage"
 PHOTOS = Volume("apps/photos", FIRST, f"{STORAGE}/pvc-2_apps_photos", exists=True, created_at=100)
 OS_DISK = "local-lvm:vm-107-disk-0,size=50G"
 MEDIA_DISK = "local-lvm:vm-107-disk-2,size=500G"
+OLD_DISK = "local-lvm:vm-107-disk-3,size=100G"
 MARK = ".restored-1970-01-01T000000Z"
 MOUNTS = (AgentFileSystem("/", 1, 2, 0), AgentFileSystem("/mnt/media", 1, 2, 1))
 
@@ -125,6 +126,10 @@ def test_backups_of_an_earlier_vm_count_and_those_of_other_guests_do_not(tmp_pat
         ({}, "/mnt/media/films", [("scsi1", "/films")]),
         ({}, "/mnt/media", [("scsi1", "/")]),
         ({"scsi1": f"{MEDIA_DISK},backup=0"}, "/mnt/media/films", []),
+        ({"scsi1": None}, "/mnt/media/films", [("scsi20", "/mnt/media/films"), ("scsi0", "/mnt/media/films")]),
+        ({"scsi2": OLD_DISK}, PHOTOS.path, [("scsi20", PHOTOS.path), ("scsi2", PHOTOS.path)]),
+        ({"scsi2": OLD_DISK}, "/mnt/media/films", [("scsi1", "/films"), ("scsi2", "/mnt/media/films")]),
+        ({"scsi2": f"{OLD_DISK},backup=0"}, PHOTOS.path, [("scsi20", PHOTOS.path)]),
     ],
 )
 def test_path_is_looked_for_on_its_own_drive(saved, path, expected):
@@ -133,7 +138,7 @@ def test_path_is_looked_for_on_its_own_drive(saved, path, expected):
 
     locations = archives.list_locations(config, path, vm(disks), MOUNTS)
 
-    assert [(drive.key, inner) for drive, inner in locations] == expected
+    assert [(drive.key, inner) for drive, inner, _ in locations] == expected
 
 
 @pytest.mark.parametrize(
@@ -185,12 +190,34 @@ def test_directory_with_a_pattern_is_found_if_the_claim_has_had_it(own, expected
         ("one.jpg", False, f"one{MARK}.jpg"),
         (".env", False, f".env{MARK}"),
         ("2026.05", True, f"2026.05{MARK}"),
-        (f"{'é' * 125}.jpg", False, f"{'é' * 111}{MARK}.jpg"),
+        (f"{'é' * 125}.jpg", False, f"{'é' * 107}{MARK}.jpg"),
     ],
     ids=["file", "hidden", "folder", "long"],
 )
 def test_neighbour_keeps_a_files_ending_and_fits_into_a_name(name, is_folder, expected):
     assert one_path.name_neighbour(name, 0, is_folder=is_folder) == expected
+
+
+@pytest.mark.parametrize(
+    ("wanted", "expected"),
+    [
+        ("beach.jpg", ["a/BEACH.jpg", "a/Beach.JPG"]),
+        ("Caf\u00e9.txt", ["a/cafe\u0301.txt"]),
+        ("taxes-2062.pdf", ["a/taxes-2026.pdf"]),
+        ("film.mkv", []),
+    ],
+)
+def test_near_match_differs_in_case_unicode_form_or_a_few_letters(wanted, expected):
+    names = ["Beach.JPG", "BEACH.jpg", "beach2.jpg", "cafe\u0301.txt", "taxes-2026.pdf"]
+
+    assert entries.list_near_matches(wanted, [f"a/{name}" for name in names]) == expected
+
+
+def test_entries_are_read_after_a_greeting_and_only_a_file_has_logs():
+    listed = entries.parse_entries("Welcome\nd 4096 1.0 trip\0f 7 2.5 trip-journal\0f 1 3.0 trip-journal-wal\0")
+
+    assert listed["trip-journal"] == ("f", 7, 2)
+    assert [entries.list_logs(name, listed) for name in listed] == [(), ("-wal",), ()]
 
 
 def test_only_logical_volumes_in_one_piece_on_one_disk_are_read():
