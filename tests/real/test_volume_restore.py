@@ -4,6 +4,7 @@ The image is copied while it is mounted, like a backup without a freeze.
 """
 
 import hashlib
+import io
 import os
 import sqlite3
 import stat
@@ -15,14 +16,16 @@ from pathlib import Path
 
 import pytest
 
+from homelab.clients.proxmox.host_programs.write_archive import write_archive
 from homelab.errors import Failed
 from homelab.guest.storage.set_aside import list_set_aside
-from homelab.operations.volume_restore import one_path, transfer
-from homelab.operations.volume_restore.image import Image, SavedDirectory, select_directory
+from homelab.operations.volume_restore import entries, one_path, transfer
+from homelab.operations.volume_restore.image import Image, SavedDirectory, select_directory, show_in_place
 from homelab.operations.volume_restore.swap import LiveDirectory
 from homelab.operations.volume_restore.volumes import Volume
 from support.fake_shell import connect_host
 from support.unpacking_host import ThisMachine
+from support.vma_streams import format_image
 
 pytestmark = pytest.mark.real_guests
 
@@ -74,6 +77,10 @@ def fill(volume):
         database.execute("create table photos (number)")
         for number in range(20):
             database.execute("insert into photos values (?)", [number])
+    with closing(sqlite3.connect(volume / "open.db", isolation_level=None)) as database:
+        database.executescript("pragma journal_mode=wal; create table logins (name); insert into logins values ('me')")
+        for ending in ("", "-wal"):  # as they are while the app runs
+            sh("dd", f"if={volume}/open.db{ending}", f"of={volume}/vault.db{ending}", "conv=fsync")
     for number in range(20):
         with (volume / f"albums/{number}.jpg").open("wb", buffering=0) as file:
             file.write(b"recent")
@@ -96,7 +103,7 @@ def describe(folder):
 
 
 def back_up(folder, offset_bytes):
-    """Write a.vma.zst, and return the description of its volume."""
+    """Write an archive to unpack and one to read in place, and return the description of their volume."""
     live, mounted = folder / "live.raw", folder / "mounted"
     mounted.mkdir()
     with live.open("wb") as file:
@@ -121,6 +128,8 @@ def back_up(folder, offset_bytes):
         (mounted / "elsewhere").symlink_to("/etc")
         fill(Path(f"{mounted}{SAVED}"))
         sh("zstd", "-q", live, "-o", folder / "a.vma.zst")
+        stream = io.BytesIO(b"".join(format_image(live, "scsi20")))
+        write_archive(stream, "folder", str(folder / "own $x.vma.zst"), DRIVE_BYTES)
         return describe(Path(f"{mounted}{SAVED}"))
     finally:
         sh("umount", mounted)
@@ -131,7 +140,15 @@ def machine(tmp_path):
     return ThisMachine(tmp_path)
 
 
-def open_backup(machine, folder):
+def open_backup(machine, folder, *, is_in_place=True):
+    if is_in_place:
+        image = show_in_place(connect_host(machine), str(folder / "own $x.vma.zst"), "scsi20")
+        (file_system,) = image.list_file_systems()
+        assert "needs_recovery" in image.output(
+            ["dumpe2fs", "-h", f"{image.path}?offset={file_system.extent.offset_bytes}"]
+        )
+        return file_system
+
     image = folder / "scratch $x.raw"
     assert machine.unpack(image, DRIVE_BYTES, "local:backup/a.vma.zst").exit_code == 0
     (file_system,) = Image(connect_host(machine), str(image)).list_file_systems()
@@ -139,10 +156,12 @@ def open_backup(machine, folder):
     return file_system
 
 
-@pytest.mark.parametrize("offset_bytes", [0, MIB], ids=["a data disk", "a partition"])
-def test_volume_comes_back_identical_while_its_app_keeps_writing(machine, tmp_path, offset_bytes):
+@pytest.mark.parametrize(
+    ("offset_bytes", "is_in_place"), [(0, True), (MIB, False)], ids=["a data disk in place", "an unpacked partition"]
+)
+def test_volume_comes_back_identical_while_its_app_keeps_writing(machine, tmp_path, offset_bytes, is_in_place):
     saved = back_up(tmp_path, offset_bytes)
-    file_system = open_backup(machine, tmp_path)
+    file_system = open_backup(machine, tmp_path, is_in_place=is_in_place)
     path = tmp_path / "storage/pvc-2_media_photos"
     path.mkdir(parents=True)
     live = LiveDirectory(Volume("media/photos", "vm", str(path)), machine)
@@ -183,14 +202,14 @@ def test_link_does_not_lead_out_of_the_backup_and_a_copy_is_private(machine, tmp
     assert ((copy / "link").readlink(), (copy / "albums/19.jpg").read_text()) == (Path("/etc/hostname"), "recent")
 
 
-def add_path(machine, file_system, volume, *parts):
+def add_path(machine, file_system, volume, *parts, logs=()):
     """Bring one path of the backup into this directory, and return where it is."""
     live = LiveDirectory(Volume("media/photos", "vm", str(volume), parts=parts), machine)
-    source = SavedDirectory(file_system, SAVED, parts)
-    assert file_system.has_path(source.wanted_path)
+    source = SavedDirectory(file_system, SAVED, parts, logs)
+    assert parts[-1] in source.list_entries(parts[:-1])
     live.require_room(source.measure_bytes())
     transfer.copy(source, live.receive, lambda _: None)
-    return one_path.put_back(live, 0)
+    return one_path.put_back(live, 0, logs)
 
 
 def test_single_files_and_folders_come_back_identical_and_replace_nothing(machine, tmp_path):
@@ -215,6 +234,21 @@ def test_single_files_and_folders_come_back_identical_and_replace_nothing(machin
     assert found["film"] == (*saved["film"][:3], 1, *saved["film"][4:])  # its other hard link was not asked for
 
 
+def test_database_comes_back_with_its_log_and_never_beside_another(machine, tmp_path):
+    back_up(tmp_path, 0)
+    file_system = open_backup(machine, tmp_path)
+    volume = tmp_path / "storage/vault"
+    volume.mkdir(parents=True)
+    (volume / "vault.db-wal").write_text("of another state")
+    logs = entries.list_logs("vault.db", SavedDirectory(file_system, SAVED).list_entries([]))
+
+    name = add_path(machine, file_system, volume, "vault.db", logs=logs)
+
+    assert sorted(path.name for path in volume.iterdir()) == ["vault.db-wal", name, f"{name}-wal"]
+    with closing(sqlite3.connect(volume / name)) as database:
+        assert database.execute("select name from logins").fetchall() == [("me",)]
+
+
 def test_link_in_the_backup_or_in_the_volume_leads_no_path_outside(machine, tmp_path, monkeypatch):
     back_up(tmp_path, 0)
     file_system = open_backup(machine, tmp_path)
@@ -223,7 +257,12 @@ def test_link_in_the_backup_or_in_the_volume_leads_no_path_outside(machine, tmp_
     outside.mkdir()
     (volume / "albums").symlink_to(outside)
 
-    assert (file_system.has_path(f"{SAVED}/door"), file_system.has_path(f"{SAVED}/door/passwd")) == (True, False)
+    saved = SavedDirectory(file_system, SAVED)
+    assert (saved.list_entries([])["door"].kind, saved.list_entries(["door"]), saved.list_entries(["door", "ssl"])) == (
+        "l",
+        {},
+        {},
+    )
     assert add_path(machine, file_system, volume, "albums", "1.jpg") == "albums.restored-1970-01-01T000000Z/1.jpg"
 
     def swap_in_a_link():

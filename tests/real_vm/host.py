@@ -69,8 +69,8 @@ class Host:
             self._qemu.kill()
             self._qemu.wait()
 
-    def try_line(self, line: str) -> Result:
-        return self._control.run(shlex.join(["bash", "-o", "pipefail", "-c", line]))
+    def try_line(self, line: str, stdin: bytes = b"") -> Result:
+        return self._control.run(shlex.join(["bash", "-o", "pipefail", "-c", line]), stdin)
 
     def run(self, line: str) -> str:
         """Run a line that must succeed, and return its output."""

@@ -4,13 +4,16 @@ Only the programs that need Proxmox or systemd are stand-ins. For their `vma`, a
 """
 
 import os
+import shlex
 import subprocess
+import sys
 
 from homelab.clients.proxmox import unpack_unit
 from homelab.clients.ssh.shell import CommandResult
 
 SCRIPT = unpack_unit.read_script()
 STAND_INS = {
+    "python3": f'exec {shlex.quote(sys.executable)} "$@"',
     "sudo": 'shift; exec "$@"',
     # Like a unit, it ends all processes with the main one.
     "systemd-run": """
