@@ -40,7 +40,7 @@ from homelab.volume_backups.archive_reader import ArchiveReader
 from support.changes import replace
 from support.unpacking_host import write_stand_ins
 from support.vma_streams import CLUSTER_BYTES, Cluster, format_stream, list_clusters
-from unit.backup_home import HDD, LOCAL, BackupHome, volume
+from unit.backup_home import DATA_DISK, HDD, LOCAL, BackupHome, volume
 from unit.builders import k3s_cluster
 
 PHOTO_BYTES = 4 * MIB
@@ -49,8 +49,6 @@ NIGHTS = 20
 SAVED = "var/lib/rancher/k3s/storage/pvc-1_apps_db"
 LOST, RECENT = "0/lost.jpg", "0/recent.jpg"
 """The first is only in the oldest archive. The name of the second is only in the journal."""
-DRIVE_BYTES = 100 * GIB
-"""The size of the data disk in BackupHome."""
 ONE_FILE_AIM, LARGE_ARCHIVE_AIM, WHOLE_VOLUME_AIM = 0.1, 2, 1
 
 
@@ -58,7 +56,7 @@ def add_arguments(parser):
     parser.add_argument("--mib", type=int, default=5120, help="the photos in the volume")
     parser.add_argument("--file-kib", type=int, default=PHOTO_BYTES // 1024, help="the size of each of them")
     parser.add_argument("--large-gib", type=int, default=60, help="the data in the generated archive")
-    parser.add_argument("--times", type=int, default=3, help="how often to measure each figure")
+    parser.add_argument("--times", type=int, default=3, help="how often to restore the whole volume")
 
 
 def main(arguments):
@@ -84,10 +82,10 @@ def measure(home, arguments):
     newest, ordinary = back_up(home, restic, arguments.mib * MIB, arguments.file_kib * 1024)
     large = generate(home, arguments.large_gib)
 
-    def compare(title, **works):
+    def compare(title, times=3, **works):
         """Take turns, so that other work on this machine slows all alike. Return the medians."""
         seconds = {name: [] for name in works}
-        for _ in range(arguments.times):
+        for _ in range(times):
             for name, work in works.items():
                 seconds[name].append(home.time(work))
         for name, values in seconds.items():
@@ -114,6 +112,7 @@ def measure(home, arguments):
     )
     whole = compare(
         "The whole volume",
+        arguments.times,
         in_place=lambda: home.restore("apps/db", "--yes", expected=RECENT),
         unpacked=lambda: home.restore("apps/db", "--yes", "--from", ordinary, expected=RECENT),
         restic=lambda: sh(f"{restic} restore latest --target {folder}/live && sync -f {folder}/live"),
@@ -132,11 +131,11 @@ class Home(BackupHome):
     """`hdd` is the store, and `local` has the room for a scratch image."""
 
     def __init__(self, folder, store, shell):
-        super().__init__(folder / "state", HDD._replace(free_bytes=0))
+        super().__init__(folder, HDD._replace(free_bytes=0))
         self.folder, self.store = folder, store
         self.live = folder / "live/pvc-1_apps_db"
         self.volumes = [volume(source={"local": {"path": str(self.live)}})]
-        self.storages["pve1"][:2] = [LOCAL._replace(free_bytes=10 * DRIVE_BYTES)]
+        self.storages["pve1"][:2] = [LOCAL._replace(free_bytes=1000 * GIB)]
         places = {"local": folder, "hdd": store}
         self.pve.storage_settings.return_value = [{"storage": name, "path": str(path)} for name, path in places.items()]
         for path in places.values():
@@ -219,10 +218,14 @@ def serving(folder):
 
 
 @contextmanager
-def mounting_disk(folder):
-    """Yield a new data disk, and the volume on it."""
+def mounting_disk(home, archives, data_bytes):
+    """Yield the data disk of these archives, which is new and has room for the data, and the volume on it."""
+    folder = home.folder
+    size = f"{data_bytes * 5 // 4 // GIB + 1}G"
+    drives = {"scsi20": DATA_DISK.replace("100G", size), "scsi0": f"{home.vm.config.values['scsi0']},backup=0"}
+    home.saved_configs |= dict.fromkeys(archives, home.vm.config._replace(values=home.vm.config.values | drives))
     disk, mounted = folder / "disk.raw", folder / "mounted"
-    sh(f"mkfs.ext4 -qF {disk} {DRIVE_BYTES // 1024}k && mkdir -p {mounted}")
+    sh(f"mkfs.ext4 -qF {disk} {size} && mkdir -p {mounted}")
     sh(f"mount -o loop,commit=3600,noinit_itable {disk} {mounted} && mkdir -p {mounted}/{SAVED}/0")
     try:
         yield disk, mounted / SAVED
@@ -246,7 +249,7 @@ def back_up(home, restic, size_bytes, file_bytes):
     ordinary = home.save(79, is_ours=False)
     stream = folder / "night.vma"
 
-    with mounting_disk(folder) as (disk, saved):
+    with mounting_disk(home, [first, second, *later, ordinary], size_bytes) as (disk, saved):
         for number in range(size_bytes // file_bytes):
             (saved / str(number // ALBUM_PHOTOS)).mkdir(exist_ok=True)
             (saved / f"{number // ALBUM_PHOTOS}/{number}.jpg").write_bytes(os.urandom(file_bytes))
@@ -270,7 +273,7 @@ def back_up(home, restic, size_bytes, file_bytes):
 def generate(home, size_gib):
     """Return an archive of a real file system with this much in photos, whose clusters each compress to a block."""
     archive = home.save(78, "hdd")
-    with mounting_disk(home.folder) as (disk, saved):
+    with mounting_disk(home, [archive], size_gib * GIB) as (disk, saved):
         for number in range(size_gib * GIB // PHOTO_BYTES):
             (saved / str(number // ALBUM_PHOTOS)).mkdir(exist_ok=True)
             with (saved / f"{number // ALBUM_PHOTOS}/{number}.jpg").open("wb") as file:
@@ -280,7 +283,8 @@ def generate(home, size_gib):
 
         writing = ["bash", "-c", format_writer(home.find_path(archive))]
         with disk.open("rb", buffering=0) as image, subprocess.Popen(writing, stdin=subprocess.PIPE) as writer:
-            writer.stdin.writelines(format_stream(fill_holes(image, size_gib * GIB), sizes={"scsi20": DRIVE_BYTES}))
+            clusters = fill_holes(image, size_gib * GIB)
+            writer.stdin.writelines(format_stream(clusters, sizes={"scsi20": disk.stat().st_size}))
         assert writer.returncode == 0
     sh(f"fsfreeze --freeze {home.store} && fsfreeze --unfreeze {home.store}")  # XFS writes its log and metadata
     return archive
@@ -289,13 +293,14 @@ def generate(home, size_gib):
 def fill_holes(image, size_bytes):
     """Yield the image's clusters, with this many bytes of ones in those that were never written."""
     ones, data_offset = b"\1" * CLUSTER_BYTES, -1
-    for number in range(DRIVE_BYTES // CLUSTER_BYTES):
+    drive_bytes = os.fstat(image.fileno()).st_size
+    for number in range(drive_bytes // CLUSTER_BYTES):
         offset = number * CLUSTER_BYTES
         if data_offset < offset:
             try:
                 data_offset = image.seek(offset, os.SEEK_DATA)
             except OSError:
-                data_offset = DRIVE_BYTES
+                data_offset = drive_bytes
 
         if data_offset < offset + CLUSTER_BYTES:
             (cluster,) = list_clusters(1, io.BytesIO(os.pread(image.fileno(), CLUSTER_BYTES, offset)))

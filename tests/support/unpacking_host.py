@@ -14,6 +14,7 @@ from homelab.clients.ssh.shell import CommandResult
 SCRIPT = unpack_unit.read_script()
 STAND_INS = {
     "python3": f'exec {shlex.quote(sys.executable)} "$@"',
+    "systemctl": "exit 5",  # no unit is loaded
     "sudo": 'shift; exec "$@"',
     # Like a unit, it ends all processes with the main one.
     "systemd-run": """
