@@ -270,6 +270,8 @@ def _lost_files(stage: Stage) -> None:
     pods, vms = _running_apps(stage), stage.vms()
     stage.narrate("Without a claim, restore-volume lists what it can bring back:")
     stage.homelab("restore-volume", says=[f"default/{NAME}"])
+    stage.narrate("With --list, it shows the volume as it was, and marks what is missing:")
+    stage.homelab("restore-volume", f"default/{NAME}", "--list", says=["missing", "note.txt"])
     stage.narrate("With a file's path, it only adds that file, so it asks nothing:")
     stage.homelab("restore-volume", f"default/{NAME}/note.txt")
     stage.check(stage.lab.shell("k3s-vm-pve3", f"cat {path}").strip() == CONTENT, "the file is back")
