@@ -16,6 +16,7 @@ from real_vm.control import Control
 TESTS = Path(__file__).parents[1]
 BOOT_TIMEOUT_S = 900
 KERNEL_OPTIONS = "root=/dev/vda rw console=ttyS0 loglevel=5 mitigations=off"
+WITHOUT_ZFS = "modprobe.blacklist=zfs systemd.mask=zfs.target"
 FILES = {
     "etc/fstab": "/dev/vda / ext4 defaults 0 0\n",
     "etc/pve/storage.cfg": "dir: local\n\tpath /var/lib/vz\n",
@@ -38,8 +39,9 @@ sync /etc/pve/storage.cfg
 class Host:
     """It boots the system that image/build-host has made. /dev/vdb and /dev/vdc are empty drives of 2 GiB."""
 
-    def __init__(self, system: Path, directory: Path) -> None:
+    def __init__(self, system: Path, directory: Path, *, has_zfs: bool = True) -> None:
         self._system, self._directory = system, directory
+        self._kernel_options = KERNEL_OPTIONS if has_zfs else f"{KERNEL_OPTIONS} {WITHOUT_ZFS}"
         self._control = Control("127.0.0.1")
         self._qemu: subprocess.Popen[bytes] | None = None
         shutil.rmtree(directory, ignore_errors=True)
@@ -90,6 +92,7 @@ class Host:
         call("install", "-Dt", self._system / "usr/lib/pvelab", *helpers, TESTS / "support/vma_streams.py")
         units = ("pvelab-control.service", "systemd-networkd.service")
         call("chroot", self._system, "systemctl", "--root=/", "add-wants", "multi-user.target", *units)
+        call("chroot", self._system, "systemctl", "--root=/", "disable", "nfs-server", "nfs-client.target", "rpcbind")
 
         call("mkfs.ext4", "-q", "-d", self._system, self._directory / "vda", "4G")
         call("truncate", "--size=2G", self._directory / "vdb", self._directory / "vdc")
@@ -98,7 +101,7 @@ class Host:
         (kernel,) = self._system.glob("boot/vmlinuz-*")
         (initrd,) = self._system.glob("boot/initrd.img-*")
         words = ["qemu-system-x86_64", "-nodefaults", "-no-reboot", "-display", "none", "-accel", "tcg", "-m", "2048"]
-        words += ["-kernel", str(kernel), "-initrd", str(initrd), "-append", KERNEL_OPTIONS]
+        words += ["-kernel", str(kernel), "-initrd", str(initrd), "-append", self._kernel_options]
         words += ["-chardev", "file,id=console,path=console.log,append=on", "-serial", "chardev:console"]
         words += ["-netdev", "user,id=net0,restrict=on,hostfwd=tcp:127.0.0.1:7000-10.0.2.15:7000"]
         words += ["-device", "virtio-net-pci,netdev=net0,romfile=", "-device", "virtio-rng-pci"]

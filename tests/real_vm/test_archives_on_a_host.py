@@ -34,7 +34,7 @@ MAKE_FOLDERS = f"""
 set -e
 mkfs.exfat /dev/vdb && mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 /dev/vdc
 mkdir -p {EXFAT} {NFS} /export && mount -t exfat /dev/vdb {EXFAT} && mount /dev/vdc /export
-exportfs -o rw,no_root_squash,no_subtree_check 127.0.0.1:/export && mount -t nfs 127.0.0.1:/export {NFS}
+systemctl start nfs-server && exportfs -o rw,no_root_squash,no_subtree_check 127.0.0.1:/export && mount -t nfs 127.0.0.1:/export {NFS}
 """
 MAKE_STREAM = """
 set -e
@@ -43,10 +43,10 @@ udevadm settle && vgcreate guest ${loop}p2 && lvcreate -n swap -L 8m guest && lv
 for place in partition:${loop}p1 logical:/dev/guest/root; do
     name=${place%%:*} device=${place#*:}
     mkfs.ext4 -q $device && mkdir $name && mount -o commit=600 $device $name && mkdir $name/volume
-    head -c 30M /dev/urandom | tee $name/volume/film >$name.film && sync -f $name
+    head -c 12M /dev/urandom | tee $name/volume/film >$name.film && sync -f $name
     echo $name | dd of=$name/volume/recent conv=fsync status=none
 done
-cp --sparse=always disk saved.raw && dumpe2fs -h 'saved.raw?offset=1048576' | grep needs_recovery
+cp --sparse=always disk saved.raw && dumpe2fs -h ${loop}p1 | grep needs_recovery
 umount partition logical && vgchange -an guest && losetup -d $loop && rm disk
 python3 /usr/lib/pvelab/vma_streams.py saved.raw scsi0 | zstd -1 >stream.zst
 """
@@ -73,7 +73,7 @@ class Connection:
 def host() -> Iterator[Host]:
     cache = Path(os.environ["REAL_VM_DIRECTORY"])
     call("ip", "link", "set", "lo", "up")
-    host = Host(cache / "host", cache / "run-host")
+    host = Host(cache / "host", cache / "run-host", has_zfs=False)
     try:
         host.start()
         host.run(MAKE_FOLDERS)
@@ -163,7 +163,7 @@ def test_files_come_from_a_logical_volume_and_a_partition_and_nothing_is_written
 
 
 def test_damaged_frame_fails_the_copy_and_spares_the_other_files(host: Host) -> None:
-    host.run("cp archive damaged && dd if=/dev/zero of=damaged bs=1 count=9 seek=15M conv=notrunc status=none")
+    host.run("cp archive damaged && dd if=/dev/zero of=damaged bs=1 count=9 seek=6M conv=notrunc status=none")
     _, volume = open_volumes(host, f"{LOCAL}/damaged")
 
     with pytest.raises(Failed, match="it is damaged at byte"):
