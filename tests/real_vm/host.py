@@ -59,11 +59,18 @@ class Host:
             time.sleep(2)
         raise AssertionError(f"the host has not booted; see {self._directory}/console.log")
 
-    def reboot(self) -> None:
+    def shut_down(self) -> str:
+        """Return what the console has shown meanwhile."""
         assert self._qemu
+        console = self._directory / "console.log"
+        shown_bytes = console.stat().st_size
         with suppress(OSError):
             self.try_line("systemctl poweroff")
         self._qemu.wait(BOOT_TIMEOUT_S)
+        return console.read_bytes()[shown_bytes:].decode(errors="replace")
+
+    def reboot(self) -> None:
+        self.shut_down()
         self.start()
 
     def cut_power(self) -> None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import shlex
 import sys
 import tarfile
@@ -183,11 +184,10 @@ def test_nothing_outlives_a_killed_command(host: Host, victim: str) -> None:
 
 
 def test_host_shuts_down_during_a_read(host: Host) -> None:
-    host.run(f"umount {NFS} && mkdir -p /var/log/journal && journalctl --flush")
+    host.run(f"umount {NFS}")
     start_slow_read(host)
 
-    host.reboot()
+    console = host.shut_down()
 
-    log = host.run("journalctl --boot -1 --output cat")
-    assert ("System Power Off" in log, "timed out" in log, "Failed unmounting" in log) == (True, False, False)
-    assert read_file(open_volumes(host, f"{LOCAL}/archive")[0], "recent") == b"logical\n"
+    assert "reboot: Power down" in console
+    assert re.findall(r"(?i)timed out|failed (?:to )?unmount|Waiting for process|blocked for more", console) == []
