@@ -35,7 +35,8 @@ MAKE_FOLDERS = f"""
 set -e
 mkfs.exfat /dev/vdb && mkfs.ext4 -q -E lazy_itable_init=0,lazy_journal_init=0 /dev/vdc
 mkdir -p {EXFAT} {NFS} /export && mount -t exfat /dev/vdb {EXFAT} && mount /dev/vdc /export
-systemctl start nfs-server && exportfs -o rw,no_root_squash,no_subtree_check 127.0.0.1:/export && mount -t nfs 127.0.0.1:/export {NFS}
+systemctl start nfs-server && exportfs -o rw,no_root_squash,no_subtree_check 127.0.0.1:/export
+mount -t nfs 127.0.0.1:/export {NFS}
 """
 MAKE_STREAM = """
 set -e
