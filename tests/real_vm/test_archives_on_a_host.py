@@ -18,12 +18,13 @@ from pathlib import Path
 import pytest
 
 from homelab.clients.proxmox import nightly_unit
+from homelab.clients.proxmox.host_programs.show_drive import SHOWN_PATH
 from homelab.clients.proxmox.host_programs.source import join_modules
 from homelab.clients.ssh.shell import CommandResult
 from homelab.errors import Failed
 from homelab.model import GIB, MIB
 from homelab.operations.volume_restore import transfer
-from homelab.operations.volume_restore.image import SavedDirectory, show_in_place
+from homelab.operations.volume_restore.image import Extent, FileSystem, Image, SavedDirectory, show_in_place
 from real.container import call
 from real_vm.host import Host
 from support.fake_shell import connect_host
@@ -96,6 +97,12 @@ def open_volumes(host: Host, path: str) -> list[SavedDirectory]:
     return [SavedDirectory(file_system, "/volume") for file_system in image.list_file_systems()]
 
 
+def open_partition(host: Host, path: str) -> SavedDirectory:
+    """Return that volume without a search, which takes a minute under emulation."""
+    image = Image(connect_host(Connection(host)), SHOWN_PATH, (path, "scsi0"))
+    return SavedDirectory(FileSystem(image, Extent(MIB, 60 * MIB)), "/volume")
+
+
 def read_file(volume: SavedDirectory, name: str) -> bytes:
     packed = io.BytesIO()
     transfer.copy(volume._replace(parts=[name]), lambda pipe: packed.write(pipe.readall()), int)
@@ -119,11 +126,12 @@ def wait_until_nothing_is_left(host: Host) -> None:
     deadline = time.monotonic() + SETTLE_TIMEOUT_S
     while left := list_leftovers(host):
         assert time.monotonic() < deadline, left
+        time.sleep(1)
 
 
 def start_slow_read(host: Host) -> None:
     """Start a copy whose receiver takes only its beginning, and wait until that has arrived."""
-    volume, _ = open_volumes(host, f"{LOCAL}/archive")
+    volume = open_partition(host, f"{LOCAL}/archive")
     reader = shlex.join(["python3", "-I", "-", f"{LOCAL}/archive", "scsi0", *volume.format_pack_command()])
     assert host.try_line("rm -f begun; cat >reader.py", join_modules("show_drive").encode()).exit_code == 0
     host.run(f"({reader} <reader.py | (head -c 1M >/dev/null; touch begun; exec sleep 9999)) &>/dev/null &")
@@ -146,7 +154,7 @@ def test_writer_writes_nothing_twice_and_its_archive_is_read_in_place(host: Host
     sys.stdout.write(f"The writer takes {writer_s:.1f} s and writes {sizes}. dd takes {plain_s:.1f} s.\n")
     assert size_bytes <= written_bytes < 1.05 * size_bytes
     host.run(f"zstd -dc <{folder}/archive | cmp - <(zstd -dc stream.zst)")
-    assert read_file(open_volumes(host, f"{folder}/archive")[0], "recent") == b"logical\n"
+    assert read_file(open_partition(host, f"{folder}/archive"), "recent") == b"partition\n"
 
 
 def test_files_come_from_a_logical_volume_and_a_partition_and_nothing_is_written(host: Host) -> None:
@@ -166,7 +174,7 @@ def test_files_come_from_a_logical_volume_and_a_partition_and_nothing_is_written
 
 def test_damaged_frame_fails_the_copy_and_spares_the_other_files(host: Host) -> None:
     host.run("cp archive damaged && dd if=/dev/zero of=damaged bs=1 count=9 seek=6M conv=notrunc status=none")
-    _, volume = open_volumes(host, f"{LOCAL}/damaged")
+    volume = open_partition(host, f"{LOCAL}/damaged")
 
     with pytest.raises(Failed, match="it is damaged at byte"):
         read_file(volume, "film")
