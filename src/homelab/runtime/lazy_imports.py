@@ -8,7 +8,7 @@ PREFIX = "homelab."
 def enable() -> None:
     """Make homelab's own imports lazy. Those of the libraries stay as they are, or SSH logins would fail."""
     if sys.version_info >= (3, 15):
-        sys.set_lazy_imports_filter(lambda importer, *_: importer.startswith(PREFIX))
+        sys.set_lazy_imports_filter(lambda importer, *_: (importer or "").startswith(PREFIX))
         sys.set_lazy_imports("all")
 
 

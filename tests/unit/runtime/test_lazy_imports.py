@@ -46,6 +46,7 @@ def test_imports_of_libraries_are_never_lazy_and_none_is_after_the_rest_is_loade
         lazy_imports.enable()
         is_lazy = sys.get_lazy_imports_filter()
         assert (is_lazy("homelab.main", "paramiko", None), is_lazy("paramiko.rsakey", "os", None)) == (True, False)
+        assert not is_lazy(None, "os", None)  # code that `exec` runs may belong to no module
 
         lazy_imports.load_rest()
         assert sys.get_lazy_imports() == "normal"
