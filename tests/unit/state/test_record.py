@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from homelab.model import Claim, DataDisk, KnownImage, PreviousOs, RebuildDue, RecordedHostKey, VmConfig
+from homelab.model import Claim, DataDisk, KnownImage, PreviousOs, RebuildDue, RecordedHostKey, VmConfig, VmRecord
 from homelab.model.vm_record import HourlyJob, RedundantDisk
 from homelab.state import vm_notes
 from unit.recorded import noted, record_in
@@ -80,3 +80,25 @@ def test_notes_with_windows_line_endings_are_read_and_updated(field: str, value:
     assert getattr(record_in(text), field) == value
     assert vm_notes.changed_settings(record_in(text)) == {}
     assert noted(text, **{field: getattr(record_in(""), field)}) == OTHERS
+
+
+def test_facts_about_the_os_do_not_pass_to_a_new_disk_that_gets_its_name_from_before_a_restore() -> None:
+    key, uuid = "ssh-ed25519 AAAA", "0b0e5c1e-7a53-4a4e-9d0c-2f6f0a1b3c4d"
+    notes = noted(
+        noted_key=RecordedHostKey(f"{uuid} on a:disk-2", key),
+        hourly_job=HourlyJob(6, "a:disk-2"),
+        revoked_keys=frozenset({"id"}),
+        revoked_on="a:disk-2",
+        replaced_systems=(PreviousOs("a:disk-0", "8G", AT),),
+    )
+
+    def read(text: str, os_disk: str) -> VmRecord:
+        values = {"description": text, "smbios1": f"uuid={uuid}", "boot": "order=scsi0", "scsi0": os_disk}
+        return vm_notes.read(VmConfig(values))
+
+    stored = vm_notes.render_notes(read(notes, "a:disk-0").without_former_disk_names())
+
+    new_os = read(stored, "a:disk-2")
+    assert (new_os.host_key, new_os.has_hourly_job, new_os.revoked_on) == ("", False, "")
+    assert read(stored, "a:disk-0").host_key == key
+    assert vm_notes.render_notes(read(notes, "a:disk-2").without_former_disk_names()) == notes

@@ -11,7 +11,7 @@ from homelab.clients.ssh.host_keys import HostKey, PinnedKey, TrustOnFirstUse
 from homelab.clients.ssh.shell import Shell
 from homelab.context import Context
 from homelab.errors import FORBIDDEN, ChangedIdentity, Failed, HomelabError, Misunderstood, Refused, TimedOut, run_hint
-from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, RecordedHostKey, VmFacts, VmRecord
+from homelab.model import MEMBER_TAGS, TAG_UNFINISHED, RecordedHostKey, VmFacts
 from homelab.planning.specification.data_disk import find_data_drive
 from homelab.runtime.clock import Wait, wait_for
 from homelab.state import vm_notes
@@ -107,7 +107,7 @@ class KnownKeys:
         """
         record = vm_notes.read(vm.config)
         rebuild = record.unfinished_rebuild if find_data_drive(vm.config) else None
-        current_key = self._load_key(record.os_id) or record.host_key or _key_of_renamed_disk(record)
+        current_key = self._load_key(record.os_id) or record.host_key or record.key_of_renamed_disk
         previous_key = ""
         if current_key and rebuild:  # an earlier run may have restored the host keys of the previous OS
             previous_key = self._store.load(f"{vm.config.uuid} on {rebuild.old_volume}") or rebuild.host_key
@@ -144,12 +144,3 @@ class KnownKeys:
         if isinstance(result, HomelabError):
             raise TimedOut("the guest agent did not return a host key", str(result)) from result
         return result
-
-
-def _key_of_renamed_disk(record: VmRecord) -> str:
-    """Return the key that the notes have for this VM under a disk name that a migration has changed, or ""."""
-    if record.noted_key is None or record.unfinished_rebuild:
-        return ""
-    uuid, _, volume = record.noted_key.system.partition(" on ")
-    is_other_os = not volume or volume in record.config.unused_volumes
-    return "" if uuid != record.config.uuid or is_other_os else record.noted_key.key
