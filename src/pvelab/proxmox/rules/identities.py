@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pvelab.proxmox.responses import refused
-from pvelab.proxmox.state import Vm, World
+from pvelab.proxmox.state import Node, Vm, World
 
 UID_ALPHABET = "abcdefghijklmnopqrstuvwxyz234567"
 UID_LENGTH = 20
@@ -34,6 +34,16 @@ def choose_for_restore(vmid: int, own_uid: str, saved: Mapping[str, str]) -> str
             f"VM {vmid} - use 'allow-identity-mismatch' to overwrite the VM anyway"
         )
     return own_uid or saved_uid
+
+
+def check_target(vm: Vm, target: Node) -> None:
+    """Raise ApiError if a migration to this node would lose the VM's uid."""
+    is_too_old = target.older_version and tuple(map(int, target.older_version.split("."))) < (9, 2, 33)
+    if is_too_old and read_uid(vm.config):
+        raise refused(
+            f"node '{target.hostname}' runs Proxmox VE {target.older_version}, keeping the guest identity requires "
+            "9.2.33 or newer - upgrade the node first"
+        )
 
 
 def adopt(world: World, vm: Vm, uid: str) -> None:

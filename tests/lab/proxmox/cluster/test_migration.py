@@ -101,3 +101,28 @@ def test_replication_job_stays_a_while_after_it_is_deleted_and_keeps_its_vm(lab)
 def test_refused_request_gives_the_reason(lab, line, refusal):
     with pytest.raises(SeedFailed, match=re.escape(refusal)):
         lab.shell("pve2", line)
+
+
+def test_node_without_kvm_takes_a_stopped_vm_but_cannot_start_it(lab):
+    lab.fault("no-kvm", node="pve1")
+    lab.shell("pve3", f"{ON_BOTH}; qm stop 102; qm migrate 102 pve1")
+
+    assert "vmx" not in lab.shell("pve1", "pvesh get /nodes/pve1/status --output-format json")
+    assert "KVM virtualisation configured, but not available" in lab.shell("pve1", "qm start 102 2>&1 || true")
+
+
+def test_outdated_node_takes_no_vm_with_a_uid(lab):
+    lab.fault("node-outdated", node="pve1")
+    lab.look(lambda world: world.vms[102].config.update(meta="uid=abcdefghijklmnopqrst"))
+
+    assert "pve-manager/9.2.2/" in lab.shell("pve1", "pvesh get /nodes/pve1/status --output-format json")
+    assert "requires 9.2.33 or newer" in lab.shell("pve3", f"{ON_BOTH}; {LIVE} 2>&1 || true")
+
+
+def test_lvs_shows_how_much_of_a_thin_disk_is_allocated(lab):
+    query = "lvs --noheadings --options data_percent pve/vm-900-disk-0"
+    assert "Failed to find logical volume" in lab.shell("pve1", f"{query} 2>&1 || true")
+
+    lab.shell("pve1", "pvesm alloc local-lvm 900 vm-900-disk-0 4G")
+
+    assert lab.shell("pve1", query) == "  0.00\n"
