@@ -20,6 +20,7 @@ from homelab.vm_manager.preflight.storage import is_thin
 from homelab.volume_backups.archive_reader import ArchiveReader
 
 COPIED_KINDS = frozenset({"dir", "btrfs", "zfspool", "lvmthin", "lvm"})
+GIGABIT_BYTES_PER_S = 115_000_000
 
 
 class MovedDisks(NamedTuple):
@@ -28,10 +29,17 @@ class MovedDisks(NamedTuple):
     storage: str = ""
     """The storage that takes them all, or "" if each keeps the name of its own."""
     size_bytes: int = 0
+    sent_bytes: int = 0
+    """What goes over the network. Only ZFS leaves out the blocks that were never written."""
     left_cloud_init: Sequence[str] = ()
     """The cloud-init drives in the way. Proxmox finds another name for any disk but that, which holds no data."""
     leftovers: Sequence[str] = ()
     """The other disks with the VM's ID that the new host already has, after a recovery or a failed copy."""
+
+    def describe_duration(self) -> str:
+        """Return a sentence on how long the copy takes, or "" if it is short."""
+        minutes = round(self.sent_bytes / GIGABIT_BYTES_PER_S / 60 / 5) * 5
+        return f"At 1 Gbit/s, that takes about {minutes} minutes." if minutes else ""
 
     def describe_leftovers(self, host: str) -> str:
         if not self.leftovers:
@@ -50,6 +58,10 @@ class _Disk(NamedTuple):
     used_bytes: int
     """0 if the storage does not report it."""
 
+    @property
+    def sent_bytes(self) -> int:
+        return self.used_bytes if self.storage.kind == "zfspool" and self.used_bytes else self.size_bytes
+
 
 def place_disks(context: Context, vm: VmFacts, host: str) -> MovedDisks:
     """Return where the VM's local disks go on the host. Raises NodeFailed if they cannot be copied or do not fit."""
@@ -63,6 +75,7 @@ def place_disks(context: Context, vm: VmFacts, host: str) -> MovedDisks:
     ]
     moved = MovedDisks(
         size_bytes=sum(disk.size_bytes for disk in disks),
+        sent_bytes=sum(disk.sent_bytes for disk in disks),
         left_cloud_init=[volume for volume in found if is_cloud_init_volume(volume)],
         leftovers=[volume for volume in found if not is_cloud_init_volume(volume)],
     )

@@ -1,5 +1,6 @@
 """`homelab move` takes a VM to another host, and leaves it running on one of the two whatever goes wrong."""
 
+import json
 import re
 import shutil
 from datetime import datetime
@@ -180,6 +181,7 @@ def test_vm_runs_on_its_old_host_if_the_new_one_dies_during_the_copy_and_a_secon
 
     assert failed.exit_code != 0
     assert "was not moved, and runs on pve3 again" in failed.text
+    assert "ssh to the target failed" in failed.text
     lab.wait_until(lambda: lab.snapshot()["vms"][101]["status"] == "running" and all_ready(lab))
     assert_in_service(lab, "pve3")
     assert settings.read_text() == text
@@ -273,6 +275,9 @@ def test_nothing_is_shut_down_if_the_move_cannot_work_or_is_not_confirmed(lab, h
     lab.shell("pve3", f"qm delsnapshot {VMID} one")
     before = lab.snapshot()["vms"]
 
+    repair = lab.lasting_fault("no-kvm", node="pve1")
+    assert "Enable virtualization" in homelab("move", NAME, lab.network.node(1), "--yes").text
+    repair()
     assert "has no such host" in homelab("move", NAME, "pve9", "--yes").text
     assert "environment variables" in homelab.without_file(lab.env, *MOVE).text
     assert homelab.at_terminal("n\n", "move", NAME, "pve1").exit_code == 1
@@ -310,6 +315,22 @@ def test_schedule_on_the_emptied_host_gets_the_new_settings_and_can_follow_the_v
     assert [run.exit_code for run in home.tick()] == [0]
     assert home.hints(moved.out) == [["schedule", "--on", "pve1"]]
     home.must("schedule", "--on", "pve1", "--yes")
+
+
+def test_move_names_a_volume_that_is_tied_to_the_old_host(lab, homelab):
+    for name, zone in (("vault", "pve3"), ("other", "pve2")):
+        term = {"matchExpressions": [{"key": "topology.kubernetes.io/zone", "operator": "In", "values": [zone]}]}
+        spec = {
+            "claimRef": {"namespace": "default", "name": name},
+            "csi": {"driver": "csi.proxmox.sinextra.dev", "volumeHandle": name},
+            "nodeAffinity": {"required": {"nodeSelectorTerms": [term]}},
+        }
+        volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name}, "spec": spec}
+        lab.shell(NAME, f"echo '{json.dumps(volume)}' | kubectl create -f -")
+
+    preview = homelab("move", NAME, "pve1", "--dry-run")
+
+    assert "no node can use them afterwards: default/vault (volume vault, no storage class)." in preview.text
 
 
 def test_stop_names_the_apps_that_go_down_with_the_vm(homelab):

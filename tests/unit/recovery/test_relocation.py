@@ -8,7 +8,7 @@ import pytest
 
 from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import NodeFailed
-from homelab.model import GIB, BridgeState, ProxmoxHost, Verdict, VmConfig, VolumeRow
+from homelab.model import GIB, BridgeState, HostStatus, ProxmoxHost, Verdict, VmConfig, VolumeRow
 from homelab.model.settings import ApiToken, Secret
 from homelab.recovery.relocation import plan_relocation
 from homelab.recovery.sizes import Fit
@@ -20,6 +20,8 @@ NAME = "k3s-vm-pve1"
 TARGET = ProxmoxHost("pve2", "192.0.2.2", is_online=True, is_local=False)
 DISK, CLOUD_INIT = "here:vm-107-disk-0", "here:vm-107-cloudinit"
 NAS = STORAGE._replace(name="nas", kind="nfs", is_shared=True)
+HOST = HostStatus(600, 8, 32 * GIB, 30 * GIB, "9.3.1", cpu_flags=frozenset({"vmx", "aes"}))
+WITH_UID = {"meta": "creation-qemu=11.1.0,uid=abcdefghijklmnopqrst"}
 
 
 def storage(name, kind="lvmthin", free_gib=50):
@@ -50,6 +52,7 @@ class Home:
         self.pve.allocated_bytes.side_effect = lambda _, volume: 0 if "cloudinit" in volume else 10 * GIB
         self.pve.bridges.return_value = [BridgeState("vmbr0", is_active=True)]
         self.pve.replication_jobs.return_value = ()
+        self.pve.host.return_value = HOST
         self.pve.has_snapshots.return_value = False
         self.pve.uses_ssh.return_value = False
         monkeypatch.setattr("homelab.recovery.moved_disks.list_usable_storages", lambda _, host: storages[host])
@@ -95,6 +98,32 @@ class Home:
 )
 def test_vm_that_needs_something_of_its_host_is_refused(monkeypatch, values, words):
     assert words in Home(monkeypatch, values=values).refuse()
+
+
+@pytest.mark.parametrize(
+    ("values", "host", "words"),
+    [
+        ({}, {"cpu_flags": {"aes"}}, "Enable virtualization"),
+        ({"cpu": "x86-64-v3,flags=+pcid"}, {}, "cannot run the type x86-64-v3"),
+        (WITH_UID, {"version": "9.2.4"}, "9.2.4 on that host is too old"),
+        ({}, {"cpu_flags": {"svm"}}, ""),
+        ({"kvm": "0", "cpu": "x86-64-v3"}, {"cpu_flags": {"aes"}}, ""),
+        ({"cpu": "x86-64-v2-AES"}, {}, ""),
+        ({}, {"version": "8.4.1"}, ""),
+        (WITH_UID, {"version": "9.2.33"}, ""),
+        (WITH_UID, {"version": "", "cpu_flags": set()}, ""),
+    ],
+)
+def test_host_is_refused_only_if_its_cpu_or_its_version_rules_the_vm_out(monkeypatch, values, host, words):
+    home = Home(monkeypatch, values=values)
+    home.pve.host.return_value = HOST._replace(**host)
+
+    assert words in home.refuse() if words else home.plan().target == TARGET
+
+
+@pytest.mark.parametrize(("kind", "text"), [("lvmthin", "At 1 Gbit/s, that takes about 5 minutes."), ("zfspool", "")])
+def test_copy_takes_the_time_of_the_whole_disk_except_on_zfs(monkeypatch, kind, text):
+    assert Home(monkeypatch, kind=kind).plan().disks.describe_duration() == text
 
 
 def test_shared_files_and_disks_and_an_empty_drive_are_no_obstacle(monkeypatch):
