@@ -7,7 +7,7 @@ from homelab.cli.commands.init.prompts import Prompts
 from homelab.cli.commands.restore.node_mapping import NameMapper, find_unapplied, map_to_new_nodes
 from homelab.context.prompts import Prompter
 from homelab.errors import CannotBegin
-from homelab.k3s_manager.backup.manifest import Backup, Manifest, SavedNode, SavedVm
+from homelab.k3s_manager.backup.manifest import Backup, Manifest, SavedNode, SavedVm, VolumeRecord
 from homelab.model import BridgeState, StorageState
 from homelab.model import ProxmoxHost as Host
 from homelab.model.settings import Secret
@@ -78,6 +78,16 @@ def test_vms_of_one_node_move_together_with_the_storage_that_they_inherited():
     assert refused.value.cure.endswith("add: --place a=x --place lvm=zfs")
     found = placed([node("x", 1, "zfs"), node("y", 2)], "a=x lvm=zfs", **old)
     assert [found[key] for key in ("NODE_1", "NODE_2", "STORAGE_2")] == ["x", "x", "zfs"]
+
+
+def test_vm_with_volumes_shares_the_only_node_instead_of_being_left_out():
+    photos = VolumeRecord("pvc-1", "default/photos", "local", AGENT.name, "/data", "1Gi")
+    backup = BACKUP._replace(manifest=BACKUP.manifest._replace(volumes=(photos,)))
+
+    with pytest.raises(CannotBegin) as refused:
+        map_to_new_nodes(OLD, backup, [node("x", 1)], (), NameMapper(Prompts(Prompter(Report()), True), {}))
+
+    assert refused.value.cure.endswith("add: --place b.lan=x --place a=x")
 
 
 def test_last_server_cannot_be_left_without_a_node():
