@@ -20,9 +20,10 @@ def home_of_one_host(lab, quick_start):
 def test_third_server_brings_a_virtual_ip(lab, home_of_one_host):
     home = home_of_one_host
 
-    home.must("init", "--yes")
+    init = home.must("init", "--yes")
     run = home.must("--yes")
 
+    assert ("error" in init.text, home.settings["K3S_SYSTEM_REPLICAS"]) == (False, "all"), init.text
     assert servers(lab) == ready_members(lab) == {"k3s-vm-pve1", "k3s-vm-pve2", NAME}
     assert f"virtual IP {home.settings['K3S_VIP']}" in run.text
 
