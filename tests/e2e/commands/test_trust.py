@@ -244,3 +244,17 @@ def test_changed_host_key_of_a_k3s_server_keeps_vms_from_joining_it(lab: Lab, ho
     assert nodes_with_running_vm(lab) == ["pve3"]
 
     assert homelab.at_terminal("y\n", "trust", **STRANGE).exit_code == 0
+
+
+def test_host_without_a_block_is_checked_once_it_was_trusted_or_can_be(lab: Lab, homelab: Homelab) -> None:
+    address = lab.network.node(2)
+    settings = VMS_ONLY | {key: None for key in lab.env if key.endswith(("_2", "PVE_IPS"))}
+    assert homelab.at_terminal("y\ny\nn\n", "trust", **settings).exit_code == 1
+    assert homelab("trust", **settings).exit_code == 0
+
+    assert homelab.at_terminal("y\n", "trust", **settings).exit_code == 0
+    tamper(homelab, address)
+
+    changed = homelab("trust", **settings)
+    assert (changed.exit_code, "NOT TRUSTED: changed from" in changed.text) == (1, True)
+    assert homelab("trust", "pve1", **settings).exit_code == 0

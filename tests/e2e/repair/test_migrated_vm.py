@@ -99,10 +99,10 @@ def test_only_the_table_of_status_accepts_a_node_without_a_block_that_has_a_vm(l
         assert homelab(*arguments, **WITHOUT_OTHER_BLOCKS).exit_code == 2
 
 
-def test_trust_covers_a_node_without_a_block_only_if_it_has_one_of_the_vms(lab, homelab):
+def test_trust_of_a_named_vm_covers_a_node_without_a_block_only_if_it_has_that_vm(lab, homelab):
     migrate(lab)
 
-    run = homelab("trust", **WITHOUT_OTHER_BLOCKS)
+    run = homelab("trust", "k3s-vm-pve3", **WITHOUT_OTHER_BLOCKS)
 
     addresses = {f"pve{number}": lab.network.node(number) for number in (1, 2, 3)}
     assert [name for name, address in addresses.items() if address in run.out] == ["pve1", "pve3"]

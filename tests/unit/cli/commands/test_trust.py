@@ -351,7 +351,7 @@ def test_declined_certificate_is_not_stored_and_can_be_confirmed_later(review, m
     assert review.store.certificate("pve1", 8006) is None
 
 
-def test_no_further_host_is_reviewed_if_the_vms_cannot_be_listed(review, monkeypatch):
+def test_no_further_host_is_reviewed_for_a_named_vm_if_the_vms_cannot_be_listed(review, monkeypatch):
     members = [
         {"type": "node", "name": f"pve{number}", "ip": f"192.0.2.{number}", "online": 1, "local": int(number == 1)}
         for number in (1, 2)
@@ -362,6 +362,9 @@ def test_no_further_host_is_reviewed_if_the_vms_cannot_be_listed(review, monkeyp
     monkeypatch.setattr(trust, "SshTransport", lambda *_: ssh)
     monkeypatch.setattr(trust, "is_node_certificate", lambda *_: True)
     review.check([ENDPOINT])
+    review.config = replace(
+        review.config, request=review.config.request._replace(only_numbers=frozenset({NODE.number}))
+    )
 
-    assert [endpoint.host for endpoint in review.discover_migration_targets()] == ["192.0.2.2"]
-    assert review.discover_migration_targets() == []
+    assert [endpoint.host for endpoint in review.discover_hosts_without_block()] == ["192.0.2.2"]
+    assert review.discover_hosts_without_block() == []
