@@ -244,3 +244,26 @@ def test_recovery_of_the_schedules_host_may_take_longer_than_the_wait(lab, watch
 
     assert SILENT not in titles(home.taken())
     assert list_leftovers(lab) == []
+
+
+def test_moved_schedule_takes_the_timer_from_a_host_that_has_just_left_env(lab, watched_home):
+    home = watched_home()
+    home.set(**{key: None for key in home.settings if key.endswith("_2")})
+
+    home.must("schedule", "--on", "pve3", "--yes")
+
+    assert list_timers(lab) == []
+
+
+def test_mail_that_cannot_leave_the_schedules_host_is_sent_from_the_watchers(lab, watched_home):
+    home = watched_home(NOTIFY_URL=None)
+    for sendmail in home.machines["pve1"].folder.rglob("sendmail"):
+        sendmail.write_text("#!/bin/sh\ncat > /dev/null; echo 'No space left on device' >&2; exit 75\n")
+    lab.lasting_fault("bridge-missing", node="pve3")
+    home.crash("pve3")
+
+    home.tick(20, every=4, until=lambda: read_mail_titles(lab, "pve2"))
+    home.tick()
+
+    (title,) = read_mail_titles(lab, "pve2")
+    assert title.endswith("needs attention")

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from homelab.assessment.status.reader import suggest_schedule_host
-from homelab.model import Facts, K3sFacts, Verdict
+from homelab.model import ClusterStatus, Facts, K3sFacts, ProxmoxHost, Verdict
 from homelab.model.proxmox import StorageUsage
 from homelab.model.settings import BackupConfig, Role, ScheduleConfig
 from homelab.planning.schedule import placement
@@ -40,6 +40,16 @@ def servers_on(*numbers, vms=()):
 )
 def test_suggested_host_is_on_and_would_outlive_the_servers(blocks, facts, excluded, host):
     assert placement.choose_host(config(*blocks), facts, excluded=excluded) == host
+
+
+@pytest.mark.parametrize(
+    ("machine", "host"),
+    [("pve1", "pve1"), ("gone", "gone"), ("192.0.2.4", "pve4"), ("me@pve4", "pve4"), ("me@nas", ""), (None, "")],
+)
+def test_host_of_the_schedule_needs_no_block(machine, host):
+    cluster = ClusterStatus((ProxmoxHost("pve4", "192.0.2.4", is_online=True, is_local=False),), is_quorate=True)
+
+    assert placement.find_host(config(ONE), machine, cluster) == host
 
 
 @pytest.mark.parametrize(("verdict", "host"), [(Verdict.HEALTHY, ""), (Verdict.UNREACHABLE, "pve2")])
