@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import shutil
 import subprocess
 import time
 from pathlib import Path
@@ -65,3 +66,36 @@ def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, ho
     assert (well.exit_code, well.text, uuids(lab)) == (0, "", systems)
     renewed = at_terminal("--replace", NAME)
     assert (f"VM {NAME} (vmid=102) rebuilt" in renewed.text, ready_members(lab)) == (True, members), renewed.text
+
+
+def test_new_computer_takes_the_settings_of_the_schedule_or_else_finds_a_moved_vm(lab, quick_start, tmp_path):
+    script = tmp_path / "setup.sh"
+    script.write_text("#!/bin/sh\ntrue\n")
+    home = quick_start(KEEP_OLD_DISK_DAYS=9, VM_SETUP_SCRIPT=script, CLOUD_PASSWORD="very-secret")
+    lab.shell("pve3", "pvesm set local --content backup,images,import,iso")
+    home.must("move", NAME, "pve2", "--yes")
+    old = home.settings
+    script.unlink()
+
+    def init(typed):
+        home.env.unlink()
+        environment = lab.env_before_init | {"API_TOKEN": old["API_TOKEN"]}
+        return home.must("--env", home.env, "init", lab.network.node(1), typed=typed, **environment)
+
+    fetched = init("\n")
+
+    kept = ("NODE_3", "VM_NAME_3", "KEEP_OLD_DISK_DAYS", "NOTIFY_URL", "CLOUD_PASSWORD", "SCHEDULE_ON")
+    assert [home.settings[key] for key in kept] == [old[key] for key in kept]
+    assert Path(home.settings["VM_SETUP_SCRIPT"]).read_text() == "#!/bin/sh\ntrue\n"
+    assert not any(secret in fetched.text for secret in ("very-secret", old["NOTIFY_URL"]))
+    assert ".local/share" not in home.env.read_text()
+    home.set(KEEP_OLD_DISK_DAYS=8, API_TOKEN=old["API_TOKEN"])
+    assert "Sent your settings" in home.must("backup").text, "they are not another computer's any more"
+
+    shutil.rmtree(home.env.parent / "vm_setup_script")
+    init("n\n\n")
+
+    blocks = {home.settings[f"VM_NAME_{number}"]: home.settings[f"NODE_{number}"] for number in (1, 2, 3)}
+    assert blocks == {"k3s-vm-pve1": "pve1", "k3s-vm-pve2": "pve2", NAME: "pve2"}
+    assert not {"NODE_4", "KEEP_OLD_DISK_DAYS"} & home.settings.keys()
+    assert not (home.env.parent / "vm_setup_script").exists()

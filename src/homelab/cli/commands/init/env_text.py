@@ -1,9 +1,11 @@
 """The settings that `init` writes, and their text in `.env`."""
 
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby
 from typing import NamedTuple
 
+from homelab.config.env_file import node_number_of
 from homelab.model.settings import ApiToken
 from homelab.runtime.invocation import program_command
 
@@ -53,3 +55,13 @@ def _quote_value(value: str) -> str:
     if UNQUOTED.fullmatch(value):
         return value
     return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
+
+
+def group_into_blocks(values: Mapping[str, str]) -> Sequence[EnvBlock]:
+    """Group the values into blocks: the general keys first, then the keys of each node."""
+
+    def node_of(setting: EnvSetting) -> int:
+        return int(node_number_of(setting.key) or 0)
+
+    settings = sorted((EnvSetting(key, text) for key, text in values.items() if text), key=node_of)
+    return [list(block) for _, block in groupby(settings, node_of)]

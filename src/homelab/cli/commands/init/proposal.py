@@ -1,8 +1,9 @@
 """Turns what `init` has discovered, and what the owner has chosen, into blocks for `.env` and the VMs they describe."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
+from itertools import chain
 from typing import NamedTuple
 
 from homelab import config
@@ -78,6 +79,10 @@ class Proposer:
     """The values that a run will read besides the proposed ones."""
     configured: Mapping[str, Sequence[NodeConfig]] = field(default_factory=dict)
     """The blocks that `.env` has for these hosts."""
+    own_vms: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    """For a new `.env`, the names of homelab's VMs on each host, if those names do not tell the hosts."""
+    virtual_ips: Collection[str] = ()
+    """The addresses that the notes of those VMs reserve. They may not answer at the moment."""
 
     @cached_property
     def networks(self) -> HomeNetworks:
@@ -86,7 +91,7 @@ class Proposer:
 
     @cached_property
     def _addresses(self) -> AddressChooser:
-        return AddressChooser(self.discovery, self.hosts, self.others, self.networks)
+        return AddressChooser(self.discovery, self.hosts, self.others, self.networks, self.virtual_ips)
 
     @cached_property
     def _servers(self) -> list[VmFacts]:
@@ -107,12 +112,13 @@ class Proposer:
     def choose_defaults(self, vm_count: int, servers: str = "") -> Choices:
         """Return the first choices: `vm_count` VMs on each host that has room, in the usual network.
 
-        If no host has room and `.env` has no VM yet, every host gets them anyway.
+        If no host has room and `.env` has no VM yet, every host gets them anyway. With `own_vms`, none is added.
         """
         roomy = [host for host in self.hosts if self.has_room(host)]
         if not (roomy or self.others.nodes):
             roomy = list(self.hosts)
         hosts = {host.name: HostChoices(vm_count if host in roomy else 0) for host in self.hosts}
+        hosts |= {host: HostChoices(len(names)) for host, names in self.own_vms.items()}
 
         usual = self.others.usual_network
         is_usual_available = any(host.has_network(usual) for host in self.hosts)
@@ -128,6 +134,7 @@ class Proposer:
 
     def _has_vm(self, host: DiscoveredNode) -> bool:
         names = {*self.discovery.possible_vm_names(host), self.others.default_name_for(host)}
+        names.update(self.own_vms.get(host.name, ()))
         return host.name in self.configured or bool(names & vm_layout.list_vm_names(self.discovery.first_host.pve))
 
     # --- proposing -------------------------------------------------------------------------------------------
@@ -172,13 +179,16 @@ class Proposer:
         node = host._replace(
             chosen_network=network, chosen_storage=wanted.storage, cores=wanted.cores, disk_bytes=wanted.disk_bytes
         )
-        if self.others.nodes and not configured:
-            node = vm_layout.with_free_name(node, self.others)
+        own = self.own_vms.get(host.name, ())
+        taken = self.others.taken_names if self.others.nodes else set(chain.from_iterable(self.own_vms.values()))
+        if own:
+            node = node._replace(vm_name=own[0], is_renamed=True)
+        elif taken and not configured:
+            node = vm_layout.with_free_name(node, self.others.default_name_for(node), taken)
 
         reserve_mib = self.discovery.general.policy.host_reserve_mib
-        taken = self.others.taken_names if self.others.nodes else ()
         shares = vm_layout.divide_node(
-            self.discovery.first_host.pve, node, wanted.vm_count, reserve_mib, configured, taken
+            self.discovery.first_host.pve, node, wanted.vm_count, reserve_mib, configured, taken, own
         )
         return [share._replace(memory_mib=wanted.memory_mib or share.memory_mib) for share in shares]
 
@@ -218,7 +228,7 @@ class Proposer:
 
     def _with_unique_names(self, blocks: list[EnvBlock], existing: VmsByName) -> list[EnvBlock]:
         """Rename the first VMs of a standalone host if the cluster that they join may have nodes of the same name."""
-        if self.others.nodes or not self.networks.is_standalone:
+        if self.others.nodes or self.own_vms or not self.networks.is_standalone:
             return blocks
         host = self.hosts[0]
         name_block = vm_layout.unique_vm_name_block(host, existing.values())

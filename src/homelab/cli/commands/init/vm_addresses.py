@@ -1,6 +1,6 @@
 """Decides which of the proposed VMs keep their address, which use DHCP, and which get a free address."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -29,6 +29,7 @@ class AddressChooser:
     others: ExistingNodes
     """The VMs that `.env` has already."""
     networks: HomeNetworks
+    virtual_ips: Collection[str] = ()
     _holders: dict[str, str] = field(default_factory=dict)
 
     def choose_ip_configs(self, nodes: Sequence[DiscoveredNode], first_address: str) -> dict[str, str]:
@@ -91,7 +92,7 @@ class AddressChooser:
         taken = self.others.addresses | {member.address for member in first.members}
         taken |= {address for guest in self.networks.guests for address in guest.addresses}
         taken |= {address for host in self.hosts for address in host.addresses}
-        taken |= addresses_in([self.discovery.general.k3s.virtual_ip or ""])
+        taken |= addresses_in([self.discovery.general.k3s.virtual_ip or "", *self.virtual_ips])
         with suppress(Failed):
             taken |= read_neighbours(first.pve, first.name)
         return taken
