@@ -28,7 +28,7 @@ from homelab.model.downtime import Downtime, SpareDisk
 from homelab.model.history import SnippetChange
 from homelab.model.settings import IMAGE_NAME_PATTERN
 from homelab.model.sizes import format_disk_size
-from homelab.model.vm_record import HourlyJob, RedundantDisk, VirtualIp
+from homelab.model.vm_record import HourlyJob, RedundantDisk, ShrunkMemory, VirtualIp
 from homelab.model.vm_schema import STORAGE
 from homelab.runtime import safe_json
 from homelab.state.legacy.vm_notes import complete_record
@@ -154,6 +154,8 @@ SNIPPET_ON = _line_pattern(
 )
 UPDATED = _line_pattern(r"packages updated (?P<when>\S+)")
 BACKUP_CRASH = _line_pattern(r"went down during a backup (?P<when>\S+)")
+BACKUPS_LOST = _line_pattern(r"had no backup left (?P<when>\S+)")
+SHRUNK_MEMORY = _line_pattern(r"memory reduced from (?P<former>[0-9]{1,9}) to (?P<new>[0-9]{1,9}) MiB by a recovery")
 DATA_DISK = _line_pattern(
     r"data disk (?:(?P<new>not used yet)|(?P<volume>\S+), in use since (?P<when>\S+), generation (?P<generation>\S+))"
 )
@@ -212,6 +214,10 @@ def _record_lines(record: VmRecord) -> Iterator[tuple[re.Pattern[str], str]]:
         yield UPDATED, f"packages updated {format_time(record.updated_at)}"
     if record.crashed_in_backup_at is not None:
         yield BACKUP_CRASH, f"went down during a backup {format_time(record.crashed_in_backup_at)}"
+    if record.backups_lost_at is not None:
+        yield BACKUPS_LOST, f"had no backup left {format_time(record.backups_lost_at)}"
+    if shrunk := record.shrunk_memory:
+        yield SHRUNK_MEMORY, f"memory reduced from {shrunk.former_mib} to {shrunk.mib} MiB by a recovery"
     yield from _data_disk_lines(record)
     if job := record.hourly_job:
         yield HOURLY_JOB, f"hourly job {job.version} installed on {job.volume}"
@@ -344,6 +350,7 @@ def _parse_notes(text: str) -> VmRecord:
     scripts_by_volume = {line["volume"]: line["digest"] for line in SETUP_SCRIPT_ON.finditer(text)}
     snippets = {(line["kind"], line["volume"]): line["snippet"] or "" for line in SNIPPET_ON.finditer(text)}
     job = first(HOURLY_JOB)
+    shrunk = first(SHRUNK_MEMORY)
 
     record = VmRecord(
         config=VmConfig({"description": text}),
@@ -355,6 +362,8 @@ def _parse_notes(text: str) -> VmRecord:
         refused_image=first(REFUSED_IMAGE)["sum"],
         updated_at=parse_time(first(UPDATED)["when"]),
         crashed_in_backup_at=parse_time(first(BACKUP_CRASH)["when"]),
+        backups_lost_at=parse_time(first(BACKUPS_LOST)["when"]),
+        shrunk_memory=ShrunkMemory(int(shrunk["former"]), int(shrunk["new"])) if shrunk["new"] else None,
         noted_key=RecordedHostKey(host_key["system"], host_key["key"]) if host_key["key"] else None,
         is_key_unseen=host_key["unseen"] != "",
         data_disk=None if used_since is None else DataDisk(data_disk["volume"], used_since, _generation(data_disk)),

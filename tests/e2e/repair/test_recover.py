@@ -1,6 +1,7 @@
 """`homelab recover` when a step fails, the command is killed, or the dead host or drive comes back."""
 
 import re
+import shutil
 import threading
 from contextlib import suppress
 
@@ -212,6 +213,25 @@ def test_drive_that_returns_after_the_recovery_keeps_its_disks_and_changes_nothi
     assert len(lab.snapshot()["volumes"]["pve3/ssd"]) == 2
 
 
+def test_reinstalled_host_gets_its_vm_and_its_schedule_back_once_it_has_been_up_for_a_while(lab, quick_start):
+    lab.reset("self-founded", servers=3)
+    home = quick_start(None, on="pve3")
+    prepare(lab)
+    lab.fault("drive-dies", node="pve3", storage="vmdata", replaced=1)
+    home.kill_host("pve3")
+    shutil.rmtree(home.machines["pve3"].root)
+    home.revive_host("pve3")
+    wait_five_minutes(lab)
+
+    early = home.laptop(*RECOVER)
+    assert (early.exit_code, "pve3 has just booted" in early.text) == (1, True), early.text
+    wait_five_minutes(lab)
+    home.must(*RECOVER)
+
+    assert describe_result(lab) == (["pve3"], "saved", True)
+    assert [run.exit_code for run in home.tick()] == [0]
+
+
 def test_restore_that_is_cut_by_a_reboot_of_its_host_leaves_no_disk_behind(lab, home):
     prepare(lab)
     assert home().exit_code == 0  # only a VM that this computer has seen can be missed
@@ -248,6 +268,7 @@ def test_restore_that_is_cut_by_a_reboot_of_its_host_leaves_no_disk_behind(lab, 
 
 
 def test_command_that_has_done_only_part_of_its_work_is_no_success(lab, home):
+    lab.shell("pve3", f"qm stop {VMID}; qm set {VMID} --memory 30000")
     lose_host(lab)
     lab.fault("on", do="error", method="POST", path="/nodes/pve2/qemu", status=500, times=1)
 
@@ -257,6 +278,7 @@ def test_command_that_has_done_only_part_of_its_work_is_no_success(lab, home):
     assert "the recovery is not finished" in home().err
     assert home("recover").exit_code == 0
     assert describe_result(lab) == (["pve2"], "", True)
+    assert "memory reduced from 30000 to" in str(lab.snapshot()["vms"]), "so that `move` gives it back"
 
 
 def test_host_that_is_often_off_is_recovered_once_it_is_named_and_has_been_silent_for_five_minutes(lab, home):

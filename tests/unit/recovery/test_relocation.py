@@ -1,7 +1,6 @@
 """What keeps a VM from moving to another host, where its disks go, and how much memory it gets back."""
 
 from dataclasses import replace
-from itertools import pairwise
 from unittest.mock import Mock
 
 import pytest
@@ -10,9 +9,10 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import NodeFailed
 from homelab.model import GIB, BridgeState, HostStatus, ProxmoxHost, Verdict, VmConfig, VolumeRow
 from homelab.model.settings import ApiToken, Secret
+from homelab.model.vm_record import ShrunkMemory
 from homelab.recovery.relocation import plan_relocation
 from homelab.recovery.sizes import Fit
-from homelab.state.records import shrunk_memory
+from homelab.state import vm_notes
 from unit.builders import CONFIG, STORAGE, config, node_config, node_facts, vm
 from unit.contexts import context
 
@@ -63,13 +63,17 @@ class Home:
         is_too_large = 0 < self.room_mib < arrivals[0].block.memory_mib
         return Fit({NAME: {"memory": str(self.room_mib)}}, {}, []) if is_too_large else self.fit
 
-    def plan(self, *sizes_mib):
-        """`sizes_mib` has the VM's memory before and after each recovery."""
+    def plan(self, *sizes_mib, is_in_journal=False):
+        """`sizes_mib` has the VM's memory before and after a recovery. Earlier versions had it in the journal."""
         settings = replace(config(self.block), api=CONFIG.api._replace(token=self.token))
         run = context(self.pve, config=settings)
-        for old_mib, new_mib in pairwise(sizes_mib):
-            shrunk_memory.record(run.journal, VmConfig({**self.vm.config.values, "memory": str(old_mib)}), new_mib)
-        return plan_relocation(run, node_facts(Verdict.HEALTHY, self.vm, config=self.block), TARGET)
+        found = self.vm
+        if sizes_mib and is_in_journal:
+            run.journal.note("memory-shrunk", uuid=found.config.uuid, former_mib=sizes_mib[0], mib=sizes_mib[1])
+        elif sizes_mib:
+            record = vm_notes.read(found.config)._replace(shrunk_memory=ShrunkMemory(*sizes_mib))
+            found = vm_notes.as_if_saved(found, record)
+        return plan_relocation(run, node_facts(Verdict.HEALTHY, found, config=self.block), TARGET)
 
     def refuse(self):
         with pytest.raises(NodeFailed, match=f"cannot move {NAME} to pve2") as raised:
@@ -227,17 +231,17 @@ def test_root_migrates_for_a_token_that_may_not_or_the_move_is_refused(monkeypat
         pytest.param((8192, 4096), 0, 8192, id="all of it"),
         pytest.param((8192, 4096), 6144, 6144, id="as much as fits"),
         pytest.param((8192, 4096), 4096, 0, id="no more fits"),
-        pytest.param((8192, 6144, 4096), 0, 8192, id="two recoveries"),
         pytest.param((8192, 3072), 0, 0, id="resized since"),
         pytest.param((), 0, 0, id="never shrunk"),
     ],
 )
-def test_memory_that_a_recovery_took_comes_back(monkeypatch, sizes_mib, room_mib, memory_mib):
+@pytest.mark.parametrize("is_in_journal", [False, True])
+def test_memory_that_a_recovery_took_comes_back(monkeypatch, sizes_mib, room_mib, memory_mib, is_in_journal):
     home = Home(monkeypatch)
     home.block = node_config(memory_mib=4096)
     home.room_mib = room_mib
 
-    relocation = home.plan(*sizes_mib)
+    relocation = home.plan(*sizes_mib, is_in_journal=is_in_journal)
 
     assert relocation.memory_mib == memory_mib
     assert relocation.edits.get("VM_MEMORY_1") == (f"{memory_mib // 1024}G" if memory_mib else None)

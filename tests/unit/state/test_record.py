@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from homelab.model import Claim, DataDisk, KnownImage, PreviousOs, RebuildDue, RecordedHostKey, VmConfig, VmRecord
-from homelab.model.vm_record import HourlyJob, RedundantDisk
+from homelab.model.vm_record import HourlyJob, RedundantDisk, ShrunkMemory
 from homelab.state import vm_notes
 from unit.recorded import noted, record_in
 
@@ -23,6 +23,8 @@ LINES = [
     ("refused_image", SUM, f"not renewed with image {SUM}"),
     ("updated_at", AT, f"packages updated {WHEN}"),
     ("crashed_in_backup_at", AT, f"went down during a backup {WHEN}"),
+    ("backups_lost_at", AT, f"had no backup left {WHEN}"),
+    ("shrunk_memory", ShrunkMemory(8192, 4096), "memory reduced from 8192 to 4096 MiB by a recovery"),
     ("noted_key", RecordedHostKey("u on a:b", "ssh-ed25519 AAAA"), "SSH host key of u on a:b: ssh-ed25519 AAAA"),
     ("is_key_unseen", True, "SSH host key not seen yet"),
     ("data_disk", DataDisk("a:b", AT, "g"), f"data disk a:b, in use since {WHEN}, generation g"),
