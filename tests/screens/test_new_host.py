@@ -48,7 +48,6 @@ def test_dead_host_is_replaced_by_a_new_one(lab, home, screens):
     home.tick(36, every=12)
 
     days = [read_recovery(home)]
-    lab.shell("pve1", "pvecm delnode pve3")
     lab.look(lambda world: world.removed_nodes.remove("pve4"))  # it joins the Proxmox cluster
     home.power_on_pve4()
     home.tick()
@@ -56,6 +55,9 @@ def test_dead_host_is_replaced_by_a_new_one(lab, home, screens):
     days += [read_command(home, "move", NAME, "pve4", typed="y\n")]
     home.taken()
     home.tick()
+    days += [read_command(home, "status")]
+    assert "survives" not in days[-1].text
+    lab.shell("pve1", "pvecm delnode pve3")
     days += [read_command(home, "status")]
 
     assert [day.exit_code for day in days] == [0] * len(days)

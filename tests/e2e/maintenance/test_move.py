@@ -181,7 +181,7 @@ def test_vm_runs_on_its_old_host_if_the_new_one_dies_during_the_copy_and_a_secon
 
     assert failed.exit_code != 0
     assert "was not moved, and runs on pve3 again" in failed.text
-    assert "ssh to the target failed" in failed.text
+    assert ("ssh to the target failed" in failed.text, "has no VM from .env" in failed.text) == (True, False)
     lab.wait_until(lambda: lab.snapshot()["vms"][101]["status"] == "running" and all_ready(lab))
     assert_in_service(lab, "pve3")
     assert settings.read_text() == text
@@ -314,6 +314,7 @@ def test_schedule_on_the_emptied_host_gets_the_new_settings_and_can_follow_the_v
     assert "Sent your settings to the schedule on pve3" in moved.text
     assert [run.exit_code for run in home.tick()] == [0]
     assert home.hints(moved.out) == [["schedule", "--on", "pve1"]]
+    assert "pvecm delnode pve3" in moved.out
     home.must("schedule", "--on", "pve1", "--yes")
 
 

@@ -34,6 +34,7 @@ def opened(tmp_path, monkeypatch):
     recovery_progress.record(journal, Progress([REBUILD], {"k3s-vm-pve3": "pve3"}, {}))
     lock = Mock(ClusterLock, **{"find_recovery.return_value": ""})
     monkeypatch.setattr(recover.aftermath, "record", lambda *_: "")
+    monkeypatch.setattr(recover.unused_hosts, "describe", lambda *_: [])
     monkeypatch.setattr(recover.choice, "begin", lambda *_: None)
     monkeypatch.setattr(recover.installation, "is_on_schedule_host", lambda: False)
     monkeypatch.setattr(recover.remote_schedule, "load_settings", lambda *_: None)
