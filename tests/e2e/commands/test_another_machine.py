@@ -52,6 +52,8 @@ def test_new_machine_finds_the_cluster_gets_into_its_vms_and_repairs_one(lab, ho
         else:
             in_shell(line)
 
+    at_terminal("schedule")  # the runbook's last step in a home whose schedule was on the old machine
+
     assert "presented a host key" not in "".join(said.values()), "those of the VMs are in their notes"
     assert "qm guest exec 100 --pass-stdin 1" in said["init"]
     assert "ssh-copy-id" not in said["init"], "the VMs have no password that it could ask for"
