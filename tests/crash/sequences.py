@@ -161,6 +161,7 @@ class Life:
         self._run("backup", "--volumes")
 
     def restore_volume(self) -> None:
+        self.lab.shell(APP, f"rm {FILE}")
         self._run("restore-volume", f"{CLAIM}/file", "--yes")
         if self._read_file() != self._newest_saved():
             raise Wrong(f"the restored file has {self._read_file()!r} instead of {self._newest_saved()!r}")
