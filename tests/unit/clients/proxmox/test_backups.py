@@ -5,6 +5,7 @@ from unittest.mock import Mock
 import pytest
 
 from homelab.clients.proxmox.backups import (
+    can_see_all_backups,
     find_backup_jobs,
     find_last_at_risk,
     find_last_backup,
@@ -281,3 +282,9 @@ def test_backup_that_has_failed_its_verification_is_not_listed():
 )
 def test_fleecing_of_a_job_is_read_in_both_forms(option, has_fleecing):
     assert parse_backup_jobs([{"fleecing": option}])[0].has_fleecing is has_fleecing
+
+
+def test_backups_on_a_host_without_a_block_are_as_visible_as_on_the_host_that_reads_them():
+    pve = ProxmoxQueries({"pve1": Mock(uses_ssh=True)}, Mock())
+
+    assert can_see_all_backups(pve, "pve2", 107)
