@@ -109,7 +109,7 @@ def test_virtual_ip_is_proposed_with_the_third_server(server_hosts, new_count, o
     proposed = propose_for_third_server(existing, new, load_without_file({})[0], "192.168.4.40", (), lambda _: [""])
 
     assert proposed.virtual_ip == ("192.168.4.40" if is_proposed else "")
-    assert proposed.has_replicas is (is_proposed or "ip_config" in options)
+    assert proposed.has_replicas is is_proposed
 
 
 @pytest.mark.parametrize("answer", [Unreachable("SSH"), [{"metadata": {}, "spec": {"valuesContent": "replicas: 2"}}]])
