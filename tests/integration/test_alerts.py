@@ -24,7 +24,7 @@ def headlines(ntfy):
     return [message.title.partition("] ")[2] for message in ntfy.taken()]
 
 
-def test_host_mails_root_until_that_is_turned_off_and_failing_mail_changes_no_exit_code(quick_start):
+def test_host_mails_root_until_that_is_turned_off_and_failing_mail_changes_no_exit_code(quick_start, monkeypatch):
     home = quick_start(NOTIFY_URL=None)
     pve1 = home.machines["pve1"].folder
     assert ">/dev/null 2>&1" in (pve1 / "crontab").read_text()
@@ -38,6 +38,7 @@ def test_host_mails_root_until_that_is_turned_off_and_failing_mail_changes_no_ex
     assert "k3s-vm-pve3" in repair
 
     add_program(pve1, "sendmail", "exit 75")
+    monkeypatch.setattr("homelab.alerts.watcher.send_mail", lambda *_: False)  # it fails on the other hosts too
     home.crash("pve2")
     assert [run.exit_code for run in home.tick()] == [0]
     status = home.must("status")
