@@ -8,7 +8,7 @@ from homelab.alerts import watcher
 from homelab.context import Context, schedule_control
 from homelab.context.extra_hosts import connect_extra_hosts
 from homelab.errors import Failed, Refused, join_hints, or_none, run_hint
-from homelab.model.recovery_step import Act, ActKind
+from homelab.model.recovery_step import Act, ActKind, Verb
 from homelab.operations import runner
 from homelab.operations.recover import acts, other_backups
 from homelab.recovery.wording import word_act
@@ -102,8 +102,8 @@ def describe_failure(act: Act, why: str, *hints: str) -> Failed:
 
 def _name(act: Act) -> str:
     """Return the beginning of the act's command, because that of a new VM has all of its options."""
-    if act.words[0] == "pvesh":
-        act = act._replace(words=act.words[:5])
+    if act.effect.verb is Verb.CREATE_VM:
+        act = act._replace(words=("pvesh", "create", act.effect.path, "--vmid", str(act.effect.vmid)))
     line = word_act(act._replace(stream=""))
     return f"{line} (on {act.host})" if act.host else line
 
@@ -113,7 +113,7 @@ def _perform(context: Context, progress: Progress, act: Act) -> None:
         acts.perform(connect(context, act.host), act)
     except Failed as error:
         hints = [error.cure]
-        if act.words[0] == "qmrestore" and isinstance(error, Refused):
+        if act.effect.verb is Verb.RESTORE_VM and isinstance(error, Refused):
             # The restore is known to have failed, even if it has left a VM that looks complete.
             recovery_progress.record(context.journal, progress._replace(begun_at=None))
             if older := or_none(partial(other_backups.find_older, context, act)):
@@ -150,7 +150,8 @@ def _find_return(context: Context, progress: Progress) -> Failed | None:
 
     # New VMs have the old addresses by now. But a host that is back must not lose the configuration of a running VM.
     act = progress.remaining[0]
-    hosts = {host: () for host in progress.dead_hosts if act.words[0] == "mv" and f"/nodes/{host}/" in act.words[1]}
+    moved_file = act.effect.path if act.effect.verb in (Verb.SET_VM_ASIDE, Verb.MOVE_VM) else ""
+    hosts = {host: () for host in progress.dead_hosts if f"/nodes/{host}/" in moved_file}
     if sign := find_sign_of_life(context, progress._replace(dead_hosts=hosts, lost_disks=())):
         raise describe_failure(act, str(sign), sign.cure)
     return None
@@ -164,13 +165,9 @@ def _is_reversible(progress: Progress) -> bool:
 
 
 def _replaces_nothing(act: Act) -> bool:
-    match act.words:
-        case ("qm", "stop" | "shutdown" | "destroy", _) | ("pvesm", "free", _) | ("stop", *_):
+    match act.effect.verb:
+        case Verb.STOP_VM | Verb.DESTROY_VM | Verb.SET_VM_ASIDE | Verb.LEAVE_HA | Verb.FREE_VOLUME:
             return True
-        case ("ha-manager", "remove", _):
-            return True
-        case ("mv", _, target):
-            return target.startswith("/root/")
-        case ("delete-vm", *options):
-            return "--place" not in options  # after that, the VM's block is on another host
+        case Verb.GIVE_UP_VM:
+            return not act.effect.moves_block
     return act.kind is ActKind.EDIT
