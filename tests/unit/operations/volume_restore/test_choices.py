@@ -10,8 +10,8 @@ from homelab.errors import Failed, Problem
 from homelab.k3s_manager.backup import archive, retention
 from homelab.k3s_manager.backup.manifest import POD_HOST_PATH, VolumeRecord
 from homelab.model import GIB, MIB, K3sFacts, VolumeRow
-from homelab.operations.volume_restore import archives, entries, image, one_path, scratch, volumes
-from homelab.operations.volume_restore.scratch import Site
+from homelab.operations.volume_restore import archives, entries, image, one_path, volumes
+from homelab.operations.volume_restore.scratch_sites import Site, rank_sites
 from homelab.operations.volume_restore.volumes import Volume
 from homelab.volume_backups.archive_reader import ArchiveReader
 from unit.backup_home import DATA_DISK, FIRST, LOCAL, LOCAL_LVM, NAS, SECOND, BackupHome, volume
@@ -154,7 +154,7 @@ def test_scratch_image_goes_where_it_is_safest_and_likely_to_fit(storage, backup
     sites = [Site(LOCAL_LVM, 40 * GIB), Site(NAS, 200 * GIB, "/nas"), Site(LOCAL, 10 * GIB, "/local"), full]
     backup = VolumeRow(f"{storage}:backup/a", "backup", backup_gib * GIB, 107)
 
-    assert [site.storage.name for site in scratch.rank_sites(sites, backup, 200 * GIB)] == expected
+    assert [site.storage.name for site in rank_sites(sites, backup, 200 * GIB)] == expected
 
 
 @pytest.mark.parametrize(
