@@ -4,7 +4,7 @@ from functools import partial
 
 from homelab.context import Context
 from homelab.health_checker import VMHealthChecker
-from homelab.health_checker.findings import vm_backup_status as backup_status
+from homelab.health_checker import vm_backup_status as backup_status
 from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.preflight import measure_data_bytes
 from homelab.model import NodePlan

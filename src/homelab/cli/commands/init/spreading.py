@@ -7,8 +7,8 @@ from homelab.context import lifecycle
 from homelab.errors import join_hints, run_hint
 from homelab.k3s_manager import K3sManager
 from homelab.model.settings import Config, Via
+from homelab.moves.crowded_servers import MoveAdvice, advise_move
 from homelab.operations.power import selection
-from homelab.recovery.crowded_servers import MoveAdvice, advise_move
 from homelab.report import Report
 from homelab.runtime.clock import Clock
 

@@ -24,9 +24,9 @@ from homelab.model import (
     parse_property_string,
 )
 from homelab.model.sizes import format_size
+from homelab.moves.moved_disks import MovedDisks, place_disks
 from homelab.planning.advice.vm_definition import is_cloud_init_volume
 from homelab.planning.specification.values import format_memory, get_cpu_type
-from homelab.recovery.moved_disks import MovedDisks, place_disks
 from homelab.recovery.sizes import Arrival, Fit, fit_to_hosts
 from homelab.runtime.invocation import command
 from homelab.state import vm_notes

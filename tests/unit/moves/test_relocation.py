@@ -10,7 +10,7 @@ from homelab.errors import NodeFailed
 from homelab.model import GIB, BridgeState, HostStatus, ProxmoxHost, Verdict, VmConfig, VolumeRow
 from homelab.model.settings import ApiToken, Secret
 from homelab.model.vm_record import ShrunkMemory
-from homelab.recovery.relocation import plan_relocation
+from homelab.moves.relocation import plan_relocation
 from homelab.recovery.sizes import Fit
 from homelab.state import vm_notes
 from unit.builders import CONFIG, STORAGE, config, node_config, node_facts, vm
@@ -55,8 +55,8 @@ class Home:
         self.pve.host.return_value = HOST
         self.pve.has_snapshots.return_value = False
         self.pve.uses_ssh.return_value = False
-        monkeypatch.setattr("homelab.recovery.moved_disks.list_usable_storages", lambda _, host: storages[host])
-        monkeypatch.setattr("homelab.recovery.relocation.fit_to_hosts", self._fit)
+        monkeypatch.setattr("homelab.moves.moved_disks.list_usable_storages", lambda _, host: storages[host])
+        monkeypatch.setattr("homelab.moves.relocation.fit_to_hosts", self._fit)
         self.room_mib = 0
 
     def _fit(self, _context, arrivals):

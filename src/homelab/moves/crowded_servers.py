@@ -10,7 +10,7 @@ from homelab.k3s_manager.nodes.roles import find_critical_hosts
 from homelab.model import TAG_SERVER, K3sFacts, NodeFacts, VmRow
 from homelab.model.k3s import has_quorum
 from homelab.model.settings import Config
-from homelab.recovery.relocation import plan_relocation
+from homelab.moves.relocation import plan_relocation
 from homelab.runtime.invocation import command
 
 

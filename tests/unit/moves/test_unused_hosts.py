@@ -5,7 +5,7 @@ import pytest
 from homelab.errors import split_hints
 from homelab.model import TAG_SERVER, VmRow
 from homelab.model.settings import ScheduleConfig
-from homelab.recovery import unused_hosts
+from homelab.moves import unused_hosts
 from homelab.runtime.invocation import command
 from homelab.volume_backups.archive_reader import ArchiveReader
 from support.changes import replace

@@ -5,7 +5,7 @@ import pytest
 from homelab.cli.commands.status.app_data import list_lines
 from homelab.clients.proxmox import backup_store
 from homelab.clients.proxmox.parsers import AgentFileSystem
-from homelab.health_checker.findings import vm_backup_status
+from homelab.health_checker import vm_backup_status
 from homelab.health_checker.findings.vm_backups import find_unprotected_vms
 from homelab.model import GIB
 from unit.backup_home import (

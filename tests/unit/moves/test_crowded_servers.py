@@ -7,7 +7,7 @@ import pytest
 from homelab.clients.proxmox.client import Proxmox
 from homelab.errors import NodeFailed
 from homelab.model import TAG_SERVER, ClusterStatus, ProxmoxHost, Verdict, VmRow
-from homelab.recovery.crowded_servers import advise_move, describe_shared_host
+from homelab.moves.crowded_servers import advise_move, describe_shared_host
 from homelab.runtime.invocation import TYPED_AS
 from unit.builders import config, k3s_cluster, k3s_node, node_config, node_facts, vm
 from unit.contexts import context
@@ -34,7 +34,7 @@ def test_move_is_advised_only_if_it_works_and_lets_the_cluster_survive_any_host(
         if {node.config.vm_name, host.name} & set(options.get("refused", ())):
             raise NodeFailed("no way")
 
-    monkeypatch.setattr("homelab.recovery.crowded_servers.plan_relocation", plan_relocation)
+    monkeypatch.setattr("homelab.moves.crowded_servers.plan_relocation", plan_relocation)
     nodes = [
         node_facts(Verdict.HEALTHY, vm({"smbios1": f"uuid={number}"}, node=f"pve{host}"), number=number)
         for number, host in enumerate(hosts, start=1)
