@@ -13,7 +13,7 @@ from homelab.model import StorageState, VmFacts
 from homelab.model.sizes import format_bytes
 from homelab.planning.advice.vm_definition import is_cloud_init_volume
 from homelab.planning.specification.storage_space import reserved_bytes
-from homelab.recovery.replacement_blocks import list_usable_storages
+from homelab.recovery.host_storages import list_usable_storages
 from homelab.recovery.room import count_kept_bytes
 from homelab.runtime.invocation import command
 from homelab.vm_manager.preflight.storage import is_thin
