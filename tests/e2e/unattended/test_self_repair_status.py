@@ -51,6 +51,7 @@ def test_scheduled_run_that_could_not_repair_is_not_called_on(lab, homelab):
 
     homelab(*CRON, BACKUP_DIR="off", STOPPED_VM="keep")
     assert "limited: STOPPED_VM=keep leaves a crashed VM off" in homelab("status").out
+    assert "No host watches the schedule, because `schedule --on` has not" in homelab("status", "--details").out
 
     assert homelab(*CRON, API_TOKEN="nonsense").exit_code == 2
     assert "not working: .env was invalid" in homelab("status").out

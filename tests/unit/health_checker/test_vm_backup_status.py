@@ -7,7 +7,7 @@ from homelab.clients.proxmox import backup_store
 from homelab.clients.proxmox.parsers import AgentFileSystem
 from homelab.health_checker import vm_backup_status
 from homelab.health_checker.findings.vm_backups import find_unprotected_vms
-from homelab.model import GIB
+from homelab.model import DAY_S, GIB
 from unit.backup_home import (
     FIRST,
     FORBIDDEN,
@@ -177,6 +177,19 @@ def test_status_says_how_far_back_the_backups_reach_and_what_room_is_left(tmp_pa
 
     assert lines_of(home)[0] == "backed up 2h ago to nas; the oldest is 32d old"
     assert "may take another 1700 GiB of nas." in vm_backup_status.describe(read(home), home.clock.now())[0]
+
+
+@pytest.mark.parametrize(
+    ("other_day", "reach"), [(92.9, "the oldest is 7d old"), (61, "each VM's oldest is 7d to 39d old")]
+)
+def test_status_does_not_hide_the_older_archive_of_another_vm(tmp_path, other_day, reach):
+    home = BackupHome(tmp_path, NAS)
+    for day in (93, 100):
+        home.save(day, "nas")
+    (first,) = read(home)
+    other = first._replace(oldest_at=int(other_day * DAY_S))
+
+    assert list_lines([first, other], home.clock.now())[0] == f"backed up 2h ago to nas; {reach}"
 
 
 def test_store_is_not_offered_for_a_job(tmp_path):
