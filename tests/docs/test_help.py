@@ -197,6 +197,12 @@ def test_questions_that_the_manual_quotes_get_the_right_answer_first(show):
         ("added a second nvme, how do I put the vms on it", "Move a VM's disks"),
         ("take a box offline to swap the fan", "Update Proxmox or reboot a host"),
         ("practice disaster recovery", "Test that a backup works"),
+        ("exclude a cache from the backups", "Exclude a cache"),
+        ("what should I check before a holiday", "What to check before a holiday"),
+        ("how do I delete an archive", "Delete an archive"),
+        ("get rid of all my backups", "Delete an archive"),
+        ("why did my backup fail", "When a nightly backup fails"),
+        ("are the nightly archives encrypted", "Encrypt backups"),
     ],
 )
 def test_question_in_an_owners_words_finds_its_section_first(show, question, title):

@@ -109,12 +109,12 @@ def test_link_target_exists(page, target):
     assert not anchor or anchor in anchors(file.read_text(encoding="utf-8"))
 
 
-def test_table_of_tasks_links_every_task():
+def test_list_of_tasks_links_every_task():
     runbook = PAGES["RUNBOOK.md"]
-    table = runbook.split("\n## I want to…\n")[1].partition("\n## ")[0]
+    listed = runbook.split("\n## I want to…\n")[1].partition("\n## ")[0]
     tasks = runbook[runbook.index("\n## Set up\n") : runbook.index("\n## Troubleshooting\n")]
 
-    assert anchors(CODE.sub("", tasks)) - links(table) == set()
+    assert anchors(CODE.sub("", tasks)) - links(listed) == set()
 
 
 def test_every_page_is_a_topic_that_the_runbook_lists():

@@ -49,7 +49,7 @@ def pytest_sessionstart(session: pytest.Session) -> None:
     if not (config.getoption("--quick") or has_selection(config) or is_parallel):
         writer = config.get_terminal_writer()
         writer.line("This runs every test in one process, which can take hours.", yellow=True)
-        writer.line("For the quick tier, which takes about two minutes, run: scripts/test", yellow=True)
+        writer.line("For the quick tier, which takes about three minutes, run: scripts/test", yellow=True)
         writer.flush()
 
 
