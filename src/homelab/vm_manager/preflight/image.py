@@ -2,30 +2,35 @@
 
 from homelab.context.privileges import choose_image_storage
 from homelab.errors import Failed, NodeFailed, Problem, join_hints, run_hint
-from homelab.model import Severity
 from homelab.model.sizes import format_bytes
 from homelab.vm_manager.preflight.facts import NodePreflight, is_forbidden
 from homelab.vm_manager.preflight.storage import check_image_storage, list_content_commands
 
 
-def check_image(preflight: NodePreflight) -> None:
-    """Check that the image can be verified and that a storage accepts it."""
-    is_verified = preflight.ask(_check_image_source, preflight, unread=Severity.ERROR)
-    if not preflight.hides_storage(choose_image_storage(preflight.pve, preflight.block, preflight.storages)):
-        check_image_storage(preflight.pve, preflight.block, preflight.storages, list_content_commands(preflight))
-        try:
-            preflight.images.check_place(preflight.block, preflight.storages)
-        except NodeFailed as error:
-            preflight.add(preflight.images.fall_back(preflight.block, error), Severity.WARNING)
-        preflight.has_image = is_verified
-
-
-def _check_image_source(preflight: NodePreflight) -> Problem | None:
+def check_source(preflight: NodePreflight) -> Problem | None:
+    """Return a warning if the image cannot be verified. Raises Failed if the host has no earlier one either."""
     try:
         preflight.images.check_source()
     except Failed as error:
         return preflight.images.fall_back(preflight.block, error)
     return None
+
+
+def check_place(preflight: NodePreflight) -> Problem | None:
+    """Return a warning if only an earlier image has a place on the host. Raises NodeFailed if none has."""
+    if is_storage_hidden(preflight):  # the missing privilege has its own finding
+        return None
+
+    check_image_storage(preflight.pve, preflight.block, preflight.storages, list_content_commands(preflight))
+    try:
+        preflight.images.check_place(preflight.block, preflight.storages)
+    except NodeFailed as error:
+        return preflight.images.fall_back(preflight.block, error)
+    return None
+
+
+def is_storage_hidden(preflight: NodePreflight) -> bool:
+    return preflight.hides_storage(choose_image_storage(preflight.pve, preflight.block, preflight.storages))
 
 
 def check_image_reachable(preflight: NodePreflight) -> Problem | None:
