@@ -6,7 +6,6 @@ from typing import NamedTuple
 
 from homelab.context import Context
 from homelab.errors import Failed, Problem, run_hint
-from homelab.k3s_manager.nodes.roles import find_critical_hosts
 from homelab.model import TAG_SERVER, K3sFacts, NodeFacts, VmRow
 from homelab.model.k3s import has_quorum
 from homelab.model.settings import Config
@@ -36,11 +35,12 @@ def advise_move(
     """
     names = {voter.name for voter in cluster.voters}
     servers = [node for node in nodes if node.vm and node.k3s_name in names]
-    critical_hosts = find_critical_hosts(nodes, cluster)
-    crowded = [node for node in servers if node.found.node in critical_hosts]
-    if len(crowded) < 2 or not cluster.works_with(len(names) - len(crowded) + 1, len(names)):
+    server_hosts = [node.found.node for node in servers if cluster.has_member(node.found)]
+    crowded_hosts = _list_crowded_hosts(server_hosts, len(names))
+    if len(crowded_hosts) != 1:  # each of them needs a move
         return None
 
+    crowded = [node for node in servers if node.found.node in crowded_hosts]
     unfit = {node.found.node for node in servers} | {one.pve_host for one in context.config.nodes if one.is_often_off}
     members = context.cluster.members if context.cluster else ()
     hosts = [one for one in members if one.is_online and one.name not in unfit and (among is None or one.name in among)]
@@ -60,14 +60,16 @@ def advise_move(
 
 
 def find_shared_host(config: Config, rows: Iterable[VmRow]) -> str:
-    """Return the host that has one server too many for the cluster to survive its loss, or "". k3s is not asked."""
+    """Return a host that has one server too many, or "". The servers are known by their tag, so k3s is not asked."""
     names = {block.vm_name for block in config.nodes if block.is_enabled}
-    counts = Counter(row.node for row in rows if TAG_SERVER in row.tags and row.name.lower() in names)
-    total = counts.total()
-    for host, count in counts.items():
-        if count > 1 and not has_quorum(total - count, total) and has_quorum(total - count + 1, total):
-            return host
-    return ""
+    hosts = [row.node for row in rows if TAG_SERVER in row.tags and row.name.lower() in names]
+    return next(iter(_list_crowded_hosts(hosts, len(hosts))), "")
+
+
+def _list_crowded_hosts(server_hosts: Iterable[str], total: int) -> list[str]:
+    """Return the hosts that have one server too many for a cluster of `total` servers to survive their loss."""
+    survivors = {host: total - count for host, count in Counter(server_hosts).items() if count > 1}
+    return [host for host, left in survivors.items() if not has_quorum(left, total) and has_quorum(left + 1, total)]
 
 
 def describe_shared_host(context: Context) -> str:

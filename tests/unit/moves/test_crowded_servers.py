@@ -26,6 +26,8 @@ RECOVERED, OTHER = "k3s-vm-pve3", "k3s-vm-pve2"
         pytest.param((1, 2, 2), {"refused": [RECOVERED, OTHER]}, (RECOVERED, "pve3", "no way"), id="neither can"),
         pytest.param((1, 2, 2), {"online": 2}, None, id="no free host"),
         pytest.param((2, 2, 2), {}, None, id="one move is not enough"),
+        pytest.param((1, 1, 2, 2), {}, None, id="two hosts need a move"),
+        pytest.param((1, 2), {}, None, id="two servers are never safe"),
         pytest.param((1, 2, 3), {}, None, id="spread already"),
     ],
 )
@@ -39,7 +41,7 @@ def test_move_is_advised_only_if_it_works_and_lets_the_cluster_survive_any_host(
         node_facts(Verdict.HEALTHY, vm({"smbios1": f"uuid={number}"}, node=f"pve{host}"), number=number)
         for number, host in enumerate(hosts, start=1)
     ]
-    cluster = k3s_cluster(*(k3s_node(f"k3s-vm-pve{number}", system_uuid=str(number)) for number in (1, 2, 3)))
+    cluster = k3s_cluster(*(k3s_node(node.config.vm_name, system_uuid=node.found.config.uuid) for node in nodes))
     members = tuple(ProxmoxHost(f"pve{n}", "", n <= options.get("online", 4), is_local=False) for n in (1, 2, 3, 4))
     settings = config(node_config(name=options.get("often_off", "pve9"), is_often_off=True))
     run = context(Mock(Proxmox), cluster=ClusterStatus(members, is_quorate=True), config=settings)
