@@ -1,5 +1,7 @@
 """A VM's storage is gone for a while, or while the VM runs. `crash/test_losses.py` follows the ways back."""
 
+import re
+
 import pytest
 
 from support.scenarios.long_waits import with_sparse_polling
@@ -11,6 +13,10 @@ pytestmark = with_sparse_polling
 
 NAS = "pvesm add nfs nas --server nas --export /vms --content images"
 SSD = "pvesm add dir ssd --path /mnt/ssd --content images"
+NAS_ADVICE = [
+    "Check the server that provides storage nas, and its network.",
+    "If that storage is gone for good, remove it under Datacenter > Storage, and look again.",
+]
 
 
 @pytest.fixture
@@ -28,6 +34,16 @@ def read_alerts(home):
     return " ".join(message.text for message in home.taken())
 
 
+def list_advice(status):
+    """Return all hints above the table."""
+    return re.findall(r"(?m)^ +(.+)", status.partition("\nHOST ")[0])
+
+
+def list_named_commands(text):
+    """Return each command of homelab that the text names, also inside a sentence."""
+    return re.findall(r"\bhomelab\s+([\w-]+)", text)
+
+
 def test_vm_on_a_nas_that_comes_up_late_is_started_and_no_recovery_is_offered(lab, home):
     lab.shell("pve1", NAS)
     move_disks(lab, "pve1", "nas")
@@ -39,9 +55,14 @@ def test_vm_on_a_nas_that_comes_up_late_is_started_and_no_recovery_is_offered(la
     home.tick(12, every=6)
 
     status = home.laptop("status").out
-    for text in (read_alerts(home), status):
-        assert "on storage nas, which is unavailable" in text
-        assert not [word for word in ("recover", "restore", "rebuild", "power cut") if word in text], text
+    assert read_alerts(home).splitlines() == [
+        f"Cannot start {SERVER}.",
+        "It has disks (scsi0, scsi20) on storage nas, which is unavailable.",
+        NAS_ADVICE[0],
+        "For details, run: homelab status",
+    ]
+    assert f"{SERVER} cannot start: it has disks (scsi0, scsi20) on storage nas, which is unavailable.\n" in status
+    assert (list_advice(status), list_named_commands(status)) == (NAS_ADVICE, [])
     assert list_commands(status) == []
 
     lab.clear_faults()
@@ -81,13 +102,13 @@ def test_server_that_hangs_without_its_storage_is_restored_from_the_backup_of_th
     home.tick(20, every=10)
 
     status = home.laptop("status").out
-    for text in (read_alerts(home), status, home.laptop(typed="y\n").text):
+    run = home.laptop(typed="y\n").text
+    for text, advised in ((read_alerts(home), "status"), (status, "recover"), (run, "recover")):
         assert "on storage ssd, which no longer exists" in " ".join(text.split())
-        assert not [
-            word
-            for word in ("homelab restart", "homelab rebuild", "cannot rebuild", f"Restart {SERVER}?")
-            if word in text
-        ], text
+        assert list_named_commands(text) == [advised]
+        assert "cannot rebuild" not in text
+    assert re.findall(r"(?m)^error: ([^:]+)", run) == [f"{SERVER} cannot be checked"]
+    assert "?" not in run, "the run has asked a question"
 
     paste(home, list_commands(status))
     assert (vm_on(lab, "pve1")[0], all_ready(lab)) == (100, True)
@@ -103,8 +124,7 @@ def test_vm_that_was_paused_by_the_loss_of_its_storage_is_not_told_to_free_space
 
     status = homelab("status").out
 
-    assert "Check the server that provides storage nas" in status
-    assert "qm resume" not in status
+    assert (list_advice(status), list_commands(status)) == (NAS_ADVICE, [])
 
 
 def test_drive_that_dies_under_a_running_vm_is_named_and_so_are_its_disks_when_it_returns(lab, home):
