@@ -26,7 +26,7 @@ UNREADABLE = None
 
 
 def proxmox(*listings):
-    pve = Mock(spec=ProxmoxQueries)
+    pve = Mock(spec=ProxmoxQueries, links={"pve1": None})
     pve.storages.return_value = STORAGES
     pve.storage_content.side_effect = listings
     pve.backup_config.return_value = vm().config
