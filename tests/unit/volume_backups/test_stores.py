@@ -387,6 +387,26 @@ def test_pool_that_can_no_longer_be_measured_loses_no_further_archive(full_home)
     assert (full_home.deleted_days, "deleted 2 nightly backups" in problem.what) == ([97, 98], True)
 
 
+@pytest.mark.parametrize(("free_gib", "deleted"), [(50, []), (39, [97, 98])], ids=["it has made room", "it has not"])
+def test_store_is_measured_again_after_the_relief_of_a_folder_has_failed(full_home, free_gib, deleted):
+    full_home.add_store(81, pool_free_gib=39)
+    full_home.storages["pve1"].append(HDD._replace(free_bytes=GIB))
+    full_home.contents["pve1", "hdd"] = [VolumeRow("hdd:108/vm-108-disk-0.raw", "images", GIB, 108)]
+    full_home.save(90, "hdd")
+    run = full_home.pve.run_backup_command.side_effect
+
+    def lose_the_answer(host, words):
+        if "/mnt/pve/hdd/" in words[-1]:
+            full_home.add_store(81, pool_free_gib=free_gib)
+            raise Unreachable(host, "the connection was lost")
+        run(host, words)
+
+    full_home.pve.run_backup_command.side_effect = lose_the_answer
+    full_home.take_turn_in_full_pool()
+
+    assert full_home.deleted_days == deleted
+
+
 def test_relief_needs_no_record_of_the_backups_and_is_reported_as_a_change(home):
     home.go_to(NOON)
     home.add_store(81, pool_free_gib=39)
