@@ -46,6 +46,8 @@ async def zfs(world: World, node: Node, process: Process) -> int:
         for name in (process.argv[-1], *stores.list_volumes(node, process.argv[-1])):
             process.print(name)
         return 0
+    if process.argv[1:-1] == ["list", "-Hp", "-t", "snapshot", "-o", "name,creation"]:
+        return 0  # no folder has snapshots
     if process.argv[1:7] != ["list", "-H", "-t", "snapshot", "-o", "name"]:
         process.print_error("pvelab implements only `zfs list -H -t snapshot -o name [VOLUME]`")
         return 2
