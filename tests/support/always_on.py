@@ -19,6 +19,7 @@ from homelab.operations.remote_schedule.machine import Machine
 from homelab.runtime.invocation import use_env_file
 from pvelab.proxmox.commands.alarms import Timer
 from pvelab.workstation.account import make_account
+from support.quiet_ssh import asking_ssh_once
 from support.scenarios.harness import Run
 
 
@@ -67,6 +68,7 @@ class AlwaysOn:
             for name, value in (self.account | launcher.list_variables(root, suffix)).items():
                 patch.setenv(name, value)
             patch.chdir(self.home)
+            patch.setattr(subprocess, "run", asking_ssh_once(subprocess.run, self.folder))
             patch.setattr("sys.stdin", io.StringIO(stdin.decode()))
             code = agent.main(words, self.clock)
         return Run(code, out.getvalue(), err.getvalue())
