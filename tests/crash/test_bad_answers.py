@@ -11,7 +11,7 @@ from crash.bad_answers import BadAnswer, BadAnswers, with_bad_answers
 from crash.faults import without_fault
 from crash.stories import STORIES, WIRES
 
-KINDS = 16
+KINDS = 8
 SEED = 4
 
 

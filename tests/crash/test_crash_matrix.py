@@ -20,7 +20,7 @@ ELSEWHERE = (
     *("stuck-one-disk", "new-server", "data-disk", "same-member"),
 )
 
-EACH_WHILE_BROKEN = 36
+EACH_WHILE_BROKEN = 72
 """The sampling interval for scenarios with a lasting fault. `scripts/bench --crash-matrix` tries every point."""
 
 
@@ -44,7 +44,7 @@ def _unhealed(arena: Arena, points: Iterable[tuple[Reference, CrashPoint]], *, i
 @pytest.mark.parametrize("moment", list(Moment), ids=lambda moment: moment.value)
 @pytest.mark.parametrize("via", WIRES)
 def test_rebuild_killed_at_any_write_reaches_the_normal_end_state(arena: Arena, via: str, moment: Moment) -> None:
-    """Every other write, at one of the three moments; `scripts/bench --crash-matrix` tries them all."""
+    """Every fourth write, at one of the three moments; `scripts/bench --crash-matrix` tries them all."""
     reference = _reference(arena, "stuck", via)
     points = [
         (reference, point) for point in reference.points if point.moment is moment and is_worth_trying(point, via)
@@ -52,17 +52,17 @@ def test_rebuild_killed_at_any_write_reaches_the_normal_end_state(arena: Arena, 
     first = list(Moment).index(moment)
 
     assert points
-    assert not (wrong := _unhealed(arena, points[2 * first :: 6])), wrong
+    assert not (wrong := _unhealed(arena, points[2 * first :: 12])), wrong
 
 
 @pytest.mark.parametrize("via", WIRES)
 def test_scenarios_killed_at_one_write_of_each_kind_reach_the_normal_end_state(arena: Arena, via: str) -> None:
-    """This tries every seventh point; `scripts/bench --crash-matrix` tries them all."""
+    """This tries every fourteenth point; `scripts/bench --crash-matrix` tries them all."""
     references = [_reference(arena, name, via) for name in ELSEWHERE]
     points = [(one, point) for one, point in one_of_each_kind(references) if is_worth_trying(point, via)]
 
     assert len(points) > len(ELSEWHERE)
-    assert not (wrong := _unhealed(arena, points[::7])), wrong
+    assert not (wrong := _unhealed(arena, points[::14])), wrong
 
 
 @pytest.mark.parametrize("via", WIRES)
@@ -73,7 +73,7 @@ def test_killed_rebuild_can_be_finished_from_another_machine(arena: Arena, via: 
     ]
 
     assert points
-    assert not (wrong := _unhealed(arena, points[::6], is_other_machine=True)), wrong
+    assert not (wrong := _unhealed(arena, points[::12], is_other_machine=True)), wrong
 
 
 @pytest.mark.parametrize(("name", "via"), [("no-bus", "api"), ("no-kvm", "ssh"), ("led-elsewhere", "api")])

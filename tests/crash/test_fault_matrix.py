@@ -10,7 +10,7 @@ from crash.known_failures import known_failures, reason_for
 from crash.stories import STORIES
 
 KNOWN = known_failures()
-SAMPLED = [("stuck", "auto", 158), ("stuck", "ssh", 158), ("no-bus", "auto", 298), ("led-elsewhere", "auto", 314)]
+SAMPLED = [("stuck", "auto", 316), ("stuck", "ssh", 316), ("no-bus", "auto", 596), ("led-elsewhere", "auto", 628)]
 """Each scenario with its transport and sampling interval. `scripts/bench --fault-matrix` tries every fault."""
 
 

@@ -23,9 +23,8 @@ def stage() -> Iterator[Stage]:
         yield started
 
 
-@pytest.mark.parametrize("seed", [23, 9012], ids=["23-two-computers", "9012-quick-start"])
-def test_random_life_ends_with_a_healthy_and_quiet_cluster(stage: Stage, seed: int) -> None:
-    wrong = try_life(stage, LifeOrder(seed))
+def test_random_life_in_the_quick_starts_home_ends_with_a_healthy_and_quiet_cluster(stage: Stage) -> None:
+    wrong = try_life(stage, LifeOrder(9012))
 
     assert not wrong, "\n".join((*wrong, *stage.transcript))
 

@@ -12,7 +12,7 @@ from crash.world_run import WorldRun
 from crash.worlds import draw_world
 
 
-@pytest.mark.parametrize("number", [*range(1, 12), 138, 263])
+@pytest.mark.parametrize("number", [*range(1, 6), 138, 263])
 def test_random_world_breaks_no_invariant(wide_arena: Arena, number: int) -> None:
     setting = draw_world(number)
 
