@@ -9,21 +9,29 @@ import pytest
 from pvelab.lab import Lab
 from replay.stage import Stage
 from support.clock import SteppingClock
+from support.reusable_lab import ReusableLab
 from support.tracing import threads_unwatched
 
 
 @pytest.fixture(scope="session")
-def running_lab() -> Iterator[Lab]:
+def lab_clock() -> SteppingClock:
+    return SteppingClock()
+
+
+@pytest.fixture(scope="session")
+def running_lab(lab_clock: SteppingClock) -> Iterator[ReusableLab]:
     with threads_unwatched():
-        lab = Lab(clock=SteppingClock())
+        lab = ReusableLab(clock=lab_clock)
         lab.start()
     yield lab
     lab.stop()
 
 
 @pytest.fixture
-def lab(running_lab: Lab) -> Lab:
-    running_lab.reset()
+def lab(running_lab: ReusableLab, lab_clock: SteppingClock, pytestconfig: pytest.Config) -> Lab:
+    """The emulator at the seed `fresh`. It reuses its seeds, as that of the scenarios does."""
+    lab_clock.restart()
+    running_lab.reset_on_first_use(may_restore=not pytestconfig.getoption("--build-seeds"))
     return running_lab
 
 
