@@ -12,13 +12,13 @@ from homelab.context.prompts import Prompter
 from homelab.context.trust import TrustManager
 
 
-def connect_extra_hosts(context: Context, names: Collection[str], *, may_prompt: bool = True) -> Context:
+def connect_extra_hosts(context: Context, names: Collection[str]) -> Context:
     """Return a context in which each of these Proxmox hosts is either connected or listed in `unreached`."""
     if set(names) <= {*context.pve.links, *context.unreached}:
         return context
     report = context.report
     clock = context.cluster_lock.clock
-    prompter = Prompter(report) if may_prompt and not context.is_dry_run else None
+    prompter = None if context.is_dry_run else Prompter(report)
     trust = TrustManager(open_trust_store(report), prompter, context.is_dry_run)
     known = DiscoveredNodes(context.config, context.pve.links, context.cluster, context.unreached, context.silent)
     found = NodeFinder(context.via, context.shells, report.fallback, clock, trust).add_members(known, names)

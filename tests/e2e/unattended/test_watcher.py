@@ -267,3 +267,21 @@ def test_mail_that_cannot_leave_the_schedules_host_is_sent_from_the_watchers(lab
 
     (title,) = read_mail_titles(lab, "pve2")
     assert title.endswith("needs attention")
+
+
+def test_host_without_a_block_watches_if_env_has_no_other_and_can_take_the_schedule_over(lab, watched_home):
+    home = watched_home()
+    home.set(**{key: None for key in home.settings if key.endswith(("_2", "_3"))})
+    home.must("schedule", "--yes")
+    home.tick(30, every=15)
+    assert SILENT not in titles(home.taken())
+    assert "pve2 alerts you if the schedule is silent for 24m." in home.must("schedule", "--show").out
+
+    home.kill_host("pve1")
+    home.tick(25)
+    (alert,) = home.taken()
+    assert alert.text.endswith("run: homelab schedule --on pve2")
+
+    home.must("schedule", "--on", "pve2", "--yes")
+    home.tick()
+    assert list_timers(lab) == ["pve3"]

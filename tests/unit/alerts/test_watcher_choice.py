@@ -10,7 +10,7 @@ from homelab.clients.proxmox.client import Proxmox
 from homelab.clients.ssh.shell import CommandResult
 from homelab.context.lifecycle import locate_state_dir
 from homelab.k3s_manager.backup import directory
-from homelab.model import DAY_S
+from homelab.model import DAY_S, ClusterStatus, ProxmoxHost
 from homelab.model.announced_stop import AnnouncedStop
 from homelab.state.schedule import stops, watchers
 from homelab.state.schedule.watchers import Watchers
@@ -27,14 +27,15 @@ CERTIFICATE = "-----BEGIN CERTIFICATE-----\nQ0E=\n-----END CERTIFICATE-----"
 class Home:
     """The machine of a schedule, whose hosts accept every script."""
 
-    def __init__(self, folder, lines, on="pve"):
+    def __init__(self, folder, lines, on="pve", others=()):
         self.settings = load_lines(folder, f'SCHEDULE_ON={on}\nSCHEDULE_PUBKEY="{KEY}"\n{lines}')
         self.state_dir = locate_state_dir(self.settings)
         self.scripts = []
         hosts = [host.home for host in self.settings.hosts]
-        pve = Mock(spec=Proxmox, links=dict.fromkeys(hosts))
+        pve = Mock(spec=Proxmox, links=dict.fromkeys(hosts), any_connected_host=hosts[0])
         pve.root.side_effect = self._log_in
-        cluster = SimpleNamespace(members=hosts, online_names=hosts)
+        members = tuple(ProxmoxHost(host, f"192.0.2.{n}", True, False) for n, host in enumerate((*hosts, *others), 1))
+        cluster = ClusterStatus(members, is_quorate=True)
         self.context = context(pve, config=self.settings, state_dir=self.state_dir, cluster=cluster)
 
     def _log_in(self, host):
@@ -66,7 +67,7 @@ def own_machine(tmp_path, monkeypatch):
         (SECOND + THIRD, "root@pve2", ["pve"], "pve alerts you"),
         (f"{SECOND}{THIRD}NODE_OFTEN_OFF_2=1", "pve", ["pve3"], "pve3 alerts you"),
         ("", "me@nas", ["pve"], "pve alerts you"),
-        ("", "pve", [], "No host watches the schedule, because .env has no other host that is always on."),
+        ("", "pve", [], "No host watches the schedule, because no other host that is always on has accepted"),
         (f"{SECOND}NODE_OFTEN_OFF_2=1", "pve", [], "no other host that is always on"),
         (f"{SECOND}NODE_OFTEN_OFF_1=1", "pve", [], "because pve is often off."),
         (f"{SECOND}NOTIFY_URL=off", "pve", [], "because notifications are off."),
@@ -80,6 +81,18 @@ def test_first_other_host_that_is_always_on_watches(tmp_path, lines, on, asked, 
     is_watched, description = watcher.describe(home.settings, START)
     assert is_watched == bool(asked)
     assert text in description
+
+
+@pytest.mark.parametrize(
+    ("lines", "on", "watching"),
+    [("", "pve", "other"), (SECOND, "pve", "pve2"), ("NODE_OFTEN_OFF_1=1", "root@192.0.2.2", "")],
+)
+def test_host_without_a_block_is_the_last_choice_and_never_watches_itself(tmp_path, lines, on, watching):
+    home = Home(tmp_path, lines, on, others=["other"])
+
+    home.postpone()
+
+    assert watchers.read(home.state_dir).current == watching
 
 
 def test_every_third_run_logs_in(tmp_path):
