@@ -185,6 +185,15 @@ def test_cause_is_a_sentence_that_names_its_subject_once(states, k3s, text):
     assert find_causes(situation(states, k3s))[0].text == text
 
 
+def test_nobody_is_told_to_reinstall_proxmox_while_a_host_without_a_block_responds():
+    dead = situation("dead", DOWN, servers=1)._replace(silent_hosts=frozenset({"pve1"}))
+    members = (*dead.proxmox.members, ProxmoxHost("pve2", "", is_online=True, is_local=True))
+
+    causes = find_causes(dead._replace(proxmox=dead.proxmox._replace(members=members)))
+
+    assert not any("install Proxmox again" in cause.cure for cause in causes)
+
+
 def test_interrupted_step_on_k3s_does_not_hide_that_no_host_responds():
     silent = situation("unreachable", DOWN, servers=1, **STEP)._replace(proxmox=None, silent_hosts={"pve1"})
 
