@@ -35,6 +35,12 @@ KEYS = "/root/.ssh/authorized_keys"
 LEADS_TO_LAB = re.compile(r".*_PORT|ISO_URL|IMAGE_|K3S_.*_URL")
 """The settings without which a new laptop would not find the emulator."""
 YES = "y\n" * 8
+FORCED_QUORUM = r"(?: +pvecm expected \d+\n)?"
+STEP = re.compile(
+    r"  homelab ((?:move|schedule --on) .*|backup --volumes)\n"
+    rf"|({FORCED_QUORUM} +pvecm delnode (\w+)\n{FORCED_QUORUM})"
+)
+"""A command of homelab at the end of a line, or the lines that remove a host."""
 
 FIRST_EVENTS = ("move", "recover", "change_laptop")
 EVENTS = (*FIRST_EVENTS, "lose_backups", "replace_host", "retire_host", "rebuild", "back_up", "restore_volume")
@@ -219,14 +225,14 @@ class Life:
 
     def _follow(self, text: str, retiring: str = "") -> None:
         """Run the printed commands that move a VM or the schedule, remove a host, or make new backups."""
-        pattern = r"(?m)^ +(?:homelab ((?:move|schedule --on) .*|backup --volumes)|pvecm delnode (\w+))$"
-        for line, host in re.findall(pattern, text):
+        for line, removal, host in STEP.findall(text):
             if line.startswith("move") or (line and retiring):
                 self._run(*line.split())
             elif host and (host == retiring or host not in self.hosts):
                 if host == retiring:
                     self._switch_off(host)
-                self.lab.shell(self.hosts[0], f"pvecm delnode {host}")
+                self.transcript.append(removal)
+                self.lab.shell(self.hosts[0], "; ".join(removal.strip().splitlines()))
 
     def _lose(self, host: str) -> None:
         self._kill(host)
