@@ -146,7 +146,8 @@ class Life:
         home = self.home
         before = home.settings
         shutil.rmtree(home.folder)
-        home.account |= make_account(home.folder) | {key: before[key] for key in before if LEADS_TO_LAB.match(key)}
+        to_lab = {key: before[key] for key in before if LEADS_TO_LAB.match(key)}
+        home.account = to_lab | home.account | make_account(home.folder)  # a second .env names files of the lost laptop
         key = home.laptop_home / ".ssh/id_ed25519"
         subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", key], check=True)
         for host in self.hosts:
