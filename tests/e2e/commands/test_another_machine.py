@@ -90,6 +90,7 @@ def test_new_computer_takes_the_settings_of_the_schedule_or_else_finds_a_moved_v
     assert [home.settings[key] for key in kept] == [old[key] for key in kept]
     assert Path(home.settings["VM_SETUP_SCRIPT"]).read_text() == "#!/bin/sh\ntrue\n"
     assert not any(secret in fetched.text for secret in ("very-secret", old["NOTIFY_URL"]))
+    assert (home.hints(fetched.out), "warning" in fetched.text) == ([["backup"]], False), fetched.text
     assert ".local/share" not in home.env.read_text()
     home.set(KEEP_OLD_DISK_DAYS=8, API_TOKEN=old["API_TOKEN"])
     assert "Sent your settings" in home.must("backup").text, "they are not another computer's any more"
