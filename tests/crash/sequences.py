@@ -134,10 +134,10 @@ class Life:
     def retire_host(self) -> None:
         """The schedule's host is sold."""
         old = self.home.settings["SCHEDULE_ON"]
-        new = self._find_empty_host(other_than=old)
+        self._find_empty_host(other_than=old)
         names = [name for name, host in self._places.items() if host == old]
-        said = [self._run("move", name, new) for name in names] or [self._run("status", "--details")]
-        self._follow(said[-1], retiring=old)
+        said = [self._run("move", name, self._find_empty_host(other_than=old)) for name in names]
+        self._follow(said[-1] if said else self._run("status", "--details"), retiring=old)
         if old in self.hosts:
             raise Wrong(f"nothing has said how to retire {old}")
 
@@ -236,7 +236,11 @@ class Life:
                 self.lab.shell(self.hosts[0], "; ".join(removal.strip().splitlines()))
 
     def _lose(self, host: str) -> None:
+        """`recover` must allow for a newer backup on any offline member, so the owner now removes the earlier dead."""
         self._kill(host)
+        members = self.lab.look(lambda state: set(state.nodes) - state.removed_nodes)
+        for dead in sorted(members - {host, *self.hosts}):
+            self.lab.shell(self.hosts[0], f"pvecm delnode {dead}")
         self._run("recover")
 
     def _regain_redundancy(self) -> None:
