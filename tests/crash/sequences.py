@@ -90,6 +90,7 @@ class Life:
         self.home, self.lab = home, home.lab
         self.hosts = hosts[:OWNED_HOSTS]
         """The hosts that are on."""
+        self.dead_members: set[str] = set()
         self.shop = {name: withhold_host(self.lab, name) for name in hosts[OWNED_HOSTS:]}
         self.saved: dict[str, str] = {}
         """The text of the app's file in each archive, by the archive's name."""
@@ -234,13 +235,14 @@ class Life:
                     self._switch_off(host)
                 self.transcript.append(removal)
                 self.lab.shell(self.hosts[0], "; ".join(removal.strip().splitlines()))
+                self.dead_members.discard(host)
 
     def _lose(self, host: str) -> None:
         """`recover` must allow for a newer backup on any offline member, so the owner now removes the earlier dead."""
         self._kill(host)
-        members = self.lab.look(lambda state: set(state.nodes) - state.removed_nodes)
-        for dead in sorted(members - {host, *self.hosts}):
+        for dead in self.dead_members:
             self.lab.shell(self.hosts[0], f"pvecm delnode {dead}")
+        self.dead_members = {host}
         self._run("recover")
 
     def _regain_redundancy(self) -> None:
