@@ -1,9 +1,10 @@
-"""Streams in the layout of Proxmox's vma, without its checksums. Source: vma.h of pve-qemu.
+"""Streams in the layout of Proxmox's vma. Source: vma.h of pve-qemu.
 
 It needs only Python, so that a real VM can run it too. `python3 vma_streams.py SIZE_MIB NIGHT` prints a backup of
 photos, and `python3 vma_streams.py IMAGE DRIVE` that of a raw image.
 """
 
+import hashlib
 import os
 import random
 import struct
@@ -42,7 +43,8 @@ def format_stream(clusters: Iterable[Cluster], *, night: int = 0, sizes: Mapping
         name = f"drive-{key}\0".encode()
         names += struct.pack("<H", len(name)) + name
     start = struct.pack(">4sI16s24xIII", b"VMA\0", 1, uuid, NAMES_OFFSET, len(names), HEADER_BYTES)
-    yield ((start.ljust(4096, b"\0") + disks).ljust(NAMES_OFFSET, b"\0") + names).ljust(HEADER_BYTES, b"\0")
+    header = ((start.ljust(4096, b"\0") + disks).ljust(NAMES_OFFSET, b"\0") + names).ljust(HEADER_BYTES, b"\0")
+    yield sign(header, 32)
 
     clusters = iter(clusters)
     while extent := list(islice(clusters, EXTENT_CLUSTERS)):
@@ -51,7 +53,30 @@ def format_stream(clusters: Iterable[Cluster], *, night: int = 0, sizes: Mapping
         for cluster in extent:
             mask = cluster.mask or (1 << len(cluster.content) // BLOCK_BYTES) - 1
             header += struct.pack(">HxBI", mask, cluster.disk, cluster.number)
-        yield header.ljust(512, b"\0") + content
+        yield sign(header.ljust(512, b"\0"), 24) + content
+
+
+def sign(header: bytes, offset: int) -> bytes:
+    """Return the header with its checksum at this offset, where it has zeros."""
+    return header[:offset] + hashlib.md5(header, usedforsecurity=False).digest() + header[offset + 16 :]
+
+
+def read_disks(stream: bytes) -> dict[tuple[int, int], tuple[int, bytes]]:
+    """Return the mask and the blocks of each cluster by its disk and number, after checking every checksum."""
+    assert sign(stream[:32] + bytes(16) + stream[48:HEADER_BYTES], 32) == stream[:HEADER_BYTES]
+    clusters, position = {}, HEADER_BYTES
+    while header := stream[position : position + 512]:
+        assert sign(header[:24] + bytes(16) + header[40:], 24) == header
+        assert (header[:4], header[8:24]) == (b"VMAE", stream[8:24])
+        position += 512
+        end = position + struct.unpack_from(">H", header, 6)[0] * BLOCK_BYTES
+        for mask, disk, number in struct.iter_unpack(">HxBI", header[40:]):
+            if disk:
+                assert (disk, number) not in clusters
+                clusters[disk, number] = mask, stream[position : position + mask.bit_count() * BLOCK_BYTES]
+                position += mask.bit_count() * BLOCK_BYTES
+        assert position == end
+    return clusters
 
 
 def list_clusters(disk: int, image: BinaryIO) -> Iterator[Cluster]:

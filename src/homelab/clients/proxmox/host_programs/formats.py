@@ -16,7 +16,7 @@ import zlib
 from array import array
 from collections import Counter
 from collections.abc import Iterator
-from typing import BinaryIO, NamedTuple
+from typing import IO, BinaryIO, NamedTuple
 
 from homelab.clients.proxmox.host_programs.frames import BLOCK_BYTES, MAX_CONTENT_BYTES, SKIPPED_HEADER, SKIPPED_MAGIC
 
@@ -67,6 +67,15 @@ class Cluster(NamedTuple):
     """A bit for each block that is stored. The others are zeros."""
 
 
+def read_header(stream: IO[bytes]) -> bytes:
+    """Return the VMA header at the start of the stream, or else its first bytes."""
+    header = stream.read(VMA_START.size)
+    if len(header) == VMA_START.size and header.startswith(VMA_MAGIC):
+        header_bytes = min(VMA_START.unpack(header)[-1], MAX_PIECE_BYTES)
+        header += stream.read(max(header_bytes - len(header), 0))
+    return header
+
+
 def parse_disks(header: bytes) -> dict[bytes, Disk]:
     """Return the disks by name, such as `drive-scsi0`. There are none unless this begins with a whole VMA header."""
     if len(header) < VMA_DISKS.stop or not header.startswith(VMA_MAGIC):
@@ -89,10 +98,7 @@ class VmaStream:
         """Whether the input has ended, and was a VMA stream with as many clusters as its disks have."""
 
     def split(self) -> Iterator[tuple[Cluster | None, bytes]]:
-        header = self._stream.read(VMA_START.size)
-        if len(header) == VMA_START.size and header.startswith(VMA_MAGIC):
-            header_bytes = min(VMA_START.unpack(header)[-1], MAX_PIECE_BYTES)
-            header += self._stream.read(max(header_bytes - len(header), 0))
+        header = read_header(self._stream)
         yield None, header
 
         if disks := parse_disks(header):
