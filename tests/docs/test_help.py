@@ -105,7 +105,7 @@ def test_page_in_a_pipe_is_plain_text_with_whole_words_and_commands(show, topic)
         ("flux", "flux bootstrap"),
         ("install flux for xyzzy", "flux bootstrap"),
         ("registries", "K3S_REGISTRIES_FILE"),
-        ("offsite backup", "rclone copy"),
+        ("offsite backup", "homelab offsite s3:"),
         ("wsl", "schedule --on pve1"),
         ("first month", "schedule --on pve1"),
         ("update kubernetes", "homelab upgrade --to"),

@@ -132,7 +132,8 @@ def test_topics_name_real_commands_and_are_not_hidden_by_one():
 def test_keys_in_the_manual_exist():
     keys = {re.sub(r"_(\d+|N)$", "_n", key) for key in re.findall(r"`([A-Z][A-Z0-9]+_\w+)", MANUAL)}
 
-    assert keys - NAMES == {"HTTPS_PROXY", "NO_COLOR", "REQUESTS_CA_BUNDLE"}
+    of_restic = {"RESTIC_REST_USERNAME", "RESTIC_REST_PASSWORD"}
+    assert keys - NAMES == {"HTTPS_PROXY", "NO_COLOR", "REQUESTS_CA_BUNDLE", *of_restic}
 
 
 def test_no_message_names_the_file_of_the_runbook():

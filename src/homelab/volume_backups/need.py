@@ -35,8 +35,8 @@ def find_least_beside_jobs(data: DataReader, node: NodeFacts) -> Survival | None
     """Like `find_least_survival`, but while the owner's job does its work, only a safer place is of use."""
     vm = node.found
     least = find_least_survival(data, node)
-    if least is None:
-        return None
+    if least is None or data.context.config.offsite.address:  # only homelab's own archives are sent there
+        return least
     jobs = data.read_jobs()
     if jobs is None:
         raise Failed("the Proxmox backup jobs cannot be read")

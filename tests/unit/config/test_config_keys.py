@@ -22,6 +22,10 @@ FILES = {
 OTHER_VALUES = {
     "API_TOKEN": "root@pam!other=secret",
     "API_TOKEN_FILE": "~/token",
+    "OFFSITE": "rest:https://backup.example.org/home",
+    "OFFSITE_PASSPHRASE": "k7qm-2xhd",
+    "OFFSITE_LOGIN": "id:secret",
+    "OFFSITE_MBIT": "8",
     "PROXMOX_PORT": "443",
     "PROXMOX_CA_BUNDLE": certifi.where(),
     "SSH_USER": "admin",

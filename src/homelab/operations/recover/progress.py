@@ -11,6 +11,7 @@ from homelab.errors import Failed, Refused, join_hints, or_none, run_hint
 from homelab.model.recovery_step import Act, ActKind, Verb
 from homelab.operations import runner
 from homelab.operations.recover import acts, other_backups
+from homelab.operations.recover.download import DownloadFailed
 from homelab.recovery.wording import word_act
 from homelab.runtime.invocation import command
 from homelab.state.records import recovery_progress
@@ -116,7 +117,8 @@ def _perform(context: Context, progress: Progress, act: Act) -> None:
         if act.effect.verb is Verb.RESTORE_VM and isinstance(error, Refused):
             # The restore is known to have failed, even if it has left a VM that looks complete.
             recovery_progress.record(context.journal, progress._replace(begun_at=None))
-            if older := or_none(partial(other_backups.find_older, context, act)):
+            may_be_damaged = not isinstance(error, DownloadFailed)
+            if may_be_damaged and (older := or_none(partial(other_backups.find_older, context, act))):
                 text = "If that backup is damaged, use an older one, which loses more:"
                 hints.append(run_hint(text, command("recover --backup", shlex.quote(older))))
         raise describe_failure(act, str(error), *hints) from error

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from homelab.clients.proxmox import backup_store
 from homelab.errors import or_none
 from homelab.model import Drive, StorageState, VolumeRow
+from homelab.model.offsite import is_offsite
 from homelab.planning.specification.values import get_size_bytes
 from homelab.volume_backups.archive_reader import ArchiveReader
 from homelab.volume_backups.place_reader import PlaceReader
@@ -75,7 +76,7 @@ def rank_sites(sites: list[Site], backup: VolumeRow, drive_bytes: int) -> list[S
 def rank_hosts(reader: ArchiveReader, backup: VolumeRow, drive: Drive) -> list[str]:
     """Return the hosts to try: the backup's own if the drive is likely to fit there, and then those with most room."""
     drive_bytes = get_size_bytes(drive)
-    rooms = {backup.host: 0}
+    rooms = {reader.context.pve.any_connected_host if is_offsite(backup.volume) else backup.host: 0}
     for host in reader.context.online_hosts:
         sites = or_none(partial(list_sites, reader, host)) or []
         if usable := rank_sites(sites, backup, drive_bytes):

@@ -5,10 +5,12 @@ from contextlib import contextmanager
 from functools import partial
 
 from homelab.clients.proxmox import unpack_unit
+from homelab.clients.proxmox.host_programs.restic import DAMAGED
 from homelab.clients.ssh import checked
 from homelab.context import Context
 from homelab.errors import Failed, or_none
 from homelab.model import Drive, VolumeRow
+from homelab.model.offsite import is_offsite
 from homelab.operations.volume_restore import scratch_image, scratch_lock
 from homelab.operations.volume_restore.image import Image
 from homelab.operations.volume_restore.scratch_lock import ScratchLock
@@ -17,6 +19,7 @@ from homelab.planning.specification.values import get_size_bytes
 from homelab.recovery.archive_streams import find_stream
 from homelab.volume_backups.archive_reader import ArchiveReader
 from homelab.volume_backups.host_access import Host, reach
+from homelab.volume_backups.offsite import access
 from homelab.volume_backups.place_reader import PlaceReader
 
 
@@ -47,7 +50,9 @@ def _find_source(reader: ArchiveReader, backup: VolumeRow, host: str) -> list[st
         return server
 
     probe = ["true"] if server else reach(reader.context, backup.host, via=host).forward(["true"])
-    if or_none(lambda: reach(reader.context, host).output(probe)) is None:
+    if is_offsite(backup.volume):
+        access.open_repository(reader.context, host).provide()
+    elif or_none(lambda: reach(reader.context, host).output(probe)) is None:
         return None
     if server:
         return server
@@ -71,6 +76,8 @@ def _unpack_on(reader: ArchiveReader, host: Host, backup: VolumeRow, drive: Driv
         if not unpack_unit.has_lacked_room(result):
             why = checked.Failure(["the unit"], result).why
             cure = "If this backup is damaged, choose another one with --from."
+            if is_offsite(backup.volume) and DAMAGED not in result.stderr:
+                cure = "Run the same command again."
             raise Failed(f"cannot unpack {backup.volume} on {host.name}", why, cure)
         scratch_image.remove(reader, host)
     return None

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from homelab.state.files import UNREADABLE, read_json, read_text_or_empty, write_json
+from homelab.state.files import UNREADABLE, read_json, read_text_or_empty, state_dir_errors, write_json
 
 ENV_FILE = "homelab.env"
 KEY_FILE = "key"
@@ -102,6 +102,15 @@ def read_owner_texts() -> dict[str, str]:
         return dict(read_json(_locate_new_receipt(root))["owner_texts"]) if root else {}
     except UNREADABLE:
         return {}
+
+
+def read_settings() -> tuple[str, dict[str, bytes]]:
+    """Return the text of this schedule's `.env`, and its copies of the owner's files by name. Raises Failed."""
+    root = find_schedule_dir()
+    assert root is not None
+    with state_dir_errors(root):
+        text = (root / ENV_FILE).read_text("utf-8", "surrogateescape")
+        return text, {path.name: path.read_bytes() for path in sorted((root / COPIES_DIR).iterdir())}
 
 
 def _locate_new_receipt(root: Path) -> Path:

@@ -1,15 +1,13 @@
 """The settings that `init` writes, and their text in `.env`."""
 
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import NamedTuple
 
 from homelab.config.env_file import node_number_of
+from homelab.config.writer import quote_value
 from homelab.model.settings import ApiToken
 from homelab.runtime.invocation import program_command
-
-UNQUOTED = re.compile(r"[\w./:@%+,=!~*-]*")
 
 
 class EnvSetting(NamedTuple):
@@ -47,14 +45,8 @@ def render_block(block: EnvBlock) -> list[str]:
     for setting in block:
         if setting.reason:
             lines.append(f"# {setting.reason}")
-        lines.append(f"{setting.key}={_quote_value(setting.value)}" if setting.value else f"# {setting.key}=")
+        lines.append(f"{setting.key}={quote_value(setting.value)}" if setting.value else f"# {setting.key}=")
     return lines
-
-
-def _quote_value(value: str) -> str:
-    if UNQUOTED.fullmatch(value):
-        return value
-    return "'" + value.replace("\\", "\\\\").replace("'", "\\'") + "'"
 
 
 def group_into_blocks(values: Mapping[str, str]) -> Sequence[EnvBlock]:

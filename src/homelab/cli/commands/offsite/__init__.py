@@ -1,0 +1,1 @@
+"""`homelab offsite`: `command` turns the off-site copy on and off, and `credentials` asks for its two secrets."""
