@@ -1,4 +1,4 @@
-"""The time in the demo's shell, which the emulator shares with every run of homelab."""
+"""The time in the demo's shell and in long scenarios, which the emulator shares with every run of homelab."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from threading import Event, Thread
 
 TICK_S = 0.02
 """How often the emulator catches up with the clock, in real seconds."""
@@ -25,6 +26,7 @@ class FastClock:
     """
 
     def __init__(self, folder: Path, pause_s: float = TICK_S) -> None:
+        self.folder = folder
         self._path = folder / "skipped-seconds"
         self._pause_s = pause_s
         self._listeners: list[Callable[[], None]] = []
@@ -53,6 +55,23 @@ class FastClock:
         """Tell the listeners in this process that time has passed."""
         for listener in self._listeners:
             listener()
+
+    @contextmanager
+    def ticking(self) -> Iterator[None]:
+        """Keep telling the listeners that time has passed, for the length of the block."""
+        is_over = Event()
+
+        def tick() -> None:
+            while not is_over.wait(TICK_S):
+                self.notify()
+
+        thread = Thread(target=tick, daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            is_over.set()
+            thread.join()
 
     def _skip_to(self, moment: float) -> None:
         with self._open() as file:

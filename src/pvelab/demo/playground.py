@@ -114,7 +114,7 @@ def _configure_clients(stage: Stage) -> None:
 def _add_programs(stage: Stage) -> None:
     python = shlex.quote(sys.executable)
     folder = shlex.quote(str(stage.folder))
-    launcher = f"{python} -P -m pvelab.demo.homelab_command {folder}"
+    launcher = shlex.join(stage.program)
     add_program(stage.folder, "homelab", _HOMELAB.format(launcher=launcher, cron_line=shlex.quote(stage.cron_line)))
     add_program(stage.folder, "lab", f'exec {python} -P -m pvelab.demo.lab_command {folder} "$@"')
     add_program(stage.folder, "sudo", _NO_SUDO)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import shutil
 import sys
-import time
 import uuid
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -29,6 +28,10 @@ class Scenario:
     play: Callable[[Stage], None]
     seed: str
     seed_options: dict[str, str]
+    hosts: str
+    """The names of the hosts, separated by commas, if they are not the usual three."""
+    skips_time: bool
+    """homelab and the emulator share a clock that skips the waits."""
 
     @property
     def description(self) -> str:
@@ -38,11 +41,13 @@ class Scenario:
 SCENARIOS: dict[str, Scenario] = {}
 
 
-def scenario(name: str, seed: str = "fresh", **seed_options: str) -> Callable[[Callable[[Stage], None]], None]:
+def scenario(
+    name: str, seed: str = "fresh", *, hosts: str = "", skips_time: bool = False, **seed_options: str
+) -> Callable[[Callable[[Stage], None]], None]:
     """Register the decorated function in SCENARIOS."""
 
     def add(play: Callable[[Stage], None]) -> None:
-        SCENARIOS[name] = Scenario(name, play, seed, seed_options)
+        SCENARIOS[name] = Scenario(name, play, seed, seed_options, hosts, skips_time)
 
     return add
 
@@ -291,13 +296,21 @@ def _schedule_backs_up(stage: Stage) -> None:
         return any("-homelab-" in stage.lab.shell(host, "pvesm list local") for host in SERVER_NODES)
 
     stage.narrate("With `homelab schedule`, each VM that has volumes is backed up at night. It is two o'clock now.")
-    stage.variables["TZ"] = f"LAB{time.gmtime().tm_hour - 2}"  # the hours west of Greenwich
+    stage.begin_night()
     stage.homelab("--cron", "--every", "2")
     stage.wait_until(has_archive, "another host has a backup of k3s-vm-pve3")
 
 
 def _running_apps(stage: Stage) -> list[str]:
     return stage.lab.shell("k3s-vm-pve3", "kubectl get pods --field-selector=status.phase=Running -o name").split()
+
+
+@scenario("fire", seed="self-founded", hosts="pve1", skips_time=True, servers="1")
+def _fire(stage: Stage) -> None:
+    """Lose the only host and the laptop in a fire, and bring a file back from the off-site copy."""
+    from pvelab.demo.fire import play  # --list works without the emulator's libraries
+
+    play(stage)
 
 
 @scenario("tls")

@@ -32,6 +32,13 @@ class Input:
         """The next piece, waiting for it; empty at the end."""
         return b""
 
+    async def read(self) -> bytes:
+        """All input up to its end."""
+        data = bytearray()
+        while chunk := await self.chunk():
+            data += chunk
+        return bytes(data)
+
 
 Output = Callable[[bytes], Awaitable[None]]
 """Takes what a command writes. Raises OSError (no space left, broken pipe)."""
@@ -78,10 +85,7 @@ class Process:
 
     async def read(self) -> bytes:
         """All input up to its end."""
-        data = bytearray()
-        while chunk := await self.stdin.chunk():
-            data += chunk
-        return bytes(data)
+        return await self.stdin.read()
 
     def path(self, name: str) -> str:
         """The absolute path of a file name given to the command."""

@@ -237,6 +237,11 @@ class _Command:
             elif action.kind == "answer":
                 self.exit_code = action.status
                 await streams.err(action.reason.encode() + b"\n")
+            elif action.kind == "delegated" and action.delegate:
+                ended = await asyncio.to_thread(action.delegate, await streams.stdin.read())
+                self.exit_code = ended.returncode
+                await streams.out(ended.stdout)
+                await streams.err(ended.stderr)
             elif streams.is_terminal and not self._text:
                 self.exit_code = await converse(terminal)
             elif not self._text:

@@ -16,8 +16,8 @@ from homelab.main import main
 SOURCE = Path(__file__).parents[3] / "src"
 OFFERED = (
     "begin one-host virtual-ip metallb-cilium fresh healthy stuck paused unknown new-node resize host-maintenance "
-    "dead-host lost-files tls join-fails no-join doctor bridge-missing node-down node-join-fails power-cut delete "
-    "old-env bad-env"
+    "dead-host lost-files fire tls join-fails no-join doctor bridge-missing node-down node-join-fails power-cut "
+    "delete old-env bad-env"
 )
 
 

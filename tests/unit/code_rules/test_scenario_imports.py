@@ -1,6 +1,6 @@
 """Scenarios and crash tests use only the tool's public interface and `pvelab.lab`, so both can be refactored.
 
-The demo uses the tool only as a command, to which its shell also passes a clock.
+The demo uses the tool only as a command, to which it may pass a clock. A host's schedule is such a command too.
 """
 
 import ast
@@ -25,6 +25,8 @@ ALLOWED = {
     "src/pvelab/demo": {
         "homelab.cli.app",
         "homelab.cli.process",
+        "homelab.cli.commands.schedule",
+        "homelab.operations.remote_schedule",
         *(f"pvelab.{name}" for name in ("lab", "port_map", "workstation.account", "workstation.invocation")),
         *(f"pvelab.demo.{path.stem}" for path in (PROJECT / "src/pvelab/demo").glob("*.py")),
     },
