@@ -18,6 +18,7 @@ from bench import (
     layouts,
     library,
     month,
+    offsite,
     passing,
     recovery,
     repair,
@@ -56,6 +57,7 @@ BY_OPTION = {
     "--library": library,
     "--rooms": rooms,
     "--store": store,
+    "--offsite": offsite,
 }
 """The benchmarks that the first argument selects. `speed` takes no argument, and all others belong to `recovery`."""
 
