@@ -301,6 +301,17 @@ def test_installation_without_the_newest_claim_sends_and_forgets_nothing(host):
     assert (host.send(archive).error, host.list_names()) == ("", [SETTINGS.name, archive.name])
 
 
+@on_rest_and_emulator
+def test_copies_of_a_deleted_repository_no_longer_count(host):
+    host.claim()
+    assert host.send(SETTINGS).contents.copies
+    host.delete_repository()
+
+    state = host.send(SETTINGS)
+
+    assert (bool(state.error), list(state.contents.copies), state.stored_bytes) == (True, [], 0)
+
+
 def test_owners_snapshots_are_neither_listed_nor_forgotten(host, tmp_path):
     host.claim()
     (tmp_path / "letter").write_text("mine")

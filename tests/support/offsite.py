@@ -55,6 +55,10 @@ def has_repository(lab):
     return lab.look(lambda state: ADDRESS in state.repositories)
 
 
+def delete_repository(lab):
+    lab.look(lambda state: state.repositories.pop(ADDRESS))
+
+
 def add_claim(lab, **fields):
     """Another home claims the repository. These fields differ from those of the last claim."""
     last = list_copies(lab, "claim")[-1]

@@ -138,6 +138,9 @@ class RealHost(Host):
     def set_append_only(self):
         self.proxy.refuse = lambda method, path: 403 if method == "DELETE" and "/locks/" not in path else None
 
+    def delete_repository(self):
+        shutil.rmtree(self.stored)
+
     def reinstall(self):
         (self.folder / "ca.pem").write_bytes(os.urandom(16))
 
@@ -229,6 +232,9 @@ class EmulatedHost(Host):
 
     def set_append_only(self):
         self.lab.look(lambda state: setattr(state.repositories[self.ADDRESS], "is_append_only", True))
+
+    def delete_repository(self):
+        self.lab.look(lambda state: state.repositories.pop(self.ADDRESS))
 
     def reinstall(self):
         self.lab.look(lambda state: state.pve.provide("/pve-root-ca.pem", os.urandom(16), mode=0o640))

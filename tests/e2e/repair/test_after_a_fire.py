@@ -62,6 +62,10 @@ def test_drill_changes_nothing_and_a_living_home_is_not_restored_over(lab, build
     assert "passphrase is wrong" in wrong.text
     assert drill.exit_code == 0, drill.text
     assert name_volume(list_copies(lab)[0]) in drill.out
+    assert "the cluster returns to the state that its copy has" in drill.out
+    assert "has no archive mistyped" in restore(home, "--dry-run", "--backup", "mistyped", **SECRETS).text
+    assert "only one VM" in restore(home, "--backup", "a", "--backup", "b").text
+    assert "does not apply" in restore(home, "--new-address").text
     assert f"which is the address of {VM}, answers" in refused.text
     assert (home.env.read_text(), lab.snapshot()["vms"].keys(), list_copies(lab, "")) == before
 

@@ -1,9 +1,11 @@
 """`homelab offsite`, and what the schedule then sends, expires and reports."""
 
 import re
+from unittest import mock
 
 import pytest
 
+from homelab.errors import Failed
 from support import offsite
 from support.offsite import ADDRESS, CLAIM, PHOTO, SECRETS, VM, list_copies, name_volume, pass_nights
 from support.quick_start import DAY
@@ -61,7 +63,10 @@ def test_owner_turns_it_on_at_a_terminal_and_off_again(lab, home, monkeypatch):
         rf"Off-site +{VM} 3h old, the cluster's state \d+h old\n +[\d.]+ .iB stored", home.must("status").out
     )
 
+    with mock.patch("homelab.cli.remote_schedule.exchange.send_changes", side_effect=Failed("the line is cut")):
+        assert ["offsite", "--off"] in home.hints(home.laptop("offsite", "--off").text)
     assert "stay at" in home.must("offsite", "--off").text
+    assert home.hints(home.must("offsite", "--off").text) == [["offsite", "ADDRESS"]]
     pass_nights(home)
     assert list_copies(lab) == [copy]
     assert not [path for path in lab.files("pve1") if "homelab-offsite" in path]
@@ -159,6 +164,10 @@ def test_damage_and_a_takeover_are_reported_within_hours(lab, sending_home):
 
     offsite.add_claim(lab, writer="homelab-0123abcd-0123abcd")
     assert "another cluster" in home.laptop("offsite", ADDRESS, "--yes").text
+
+    offsite.delete_repository(lab)
+    home.tick(24 * 60, every=180)
+    assert f"no copy of {VM} or the cluster's state" in home.must("status").text
 
 
 def test_recovery_takes_a_copy_only_if_it_is_newer_and_stops_if_it_cannot_tell(lab, sending_home):

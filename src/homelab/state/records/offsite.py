@@ -1,4 +1,4 @@
-"""Records when the schedule has looked after the off-site copy, and the repository's key for encrypted backups."""
+"""Records the schedule's looks at the off-site copy, its key for encrypted backups, and a repository that is left."""
 
 from typing import NamedTuple
 
@@ -8,6 +8,7 @@ from homelab.state.records import volume_backups
 LOOKED = "offsite-looked"
 KEY_SEEN = "offsite-key"
 KEY_USED = "offsite-key-used"
+LEAVING = "offsite-leaving"
 LOOK_EVERY_S = 2 * 3600
 
 
@@ -53,3 +54,12 @@ def record_key_use(journal: Journal, file_name: str, key: str) -> None:
 def find_used_key(journal: Journal, file_name: str) -> str:
     """Return the repository's key for which this backup of the state was encrypted too, or ""."""
     return str((journal.latest((KEY_USED,), file=file_name) or {}).get("key", ""))
+
+
+def record_leaving(journal: Journal, address: str) -> None:
+    """Keep an address that `.env` is about to lose while hosts have its secrets. "" says that they are deleted."""
+    journal.note(LEAVING, address=address)
+
+
+def find_leaving(journal: Journal) -> str:
+    return str((journal.latest((LEAVING,)) or {}).get("address", ""))

@@ -83,6 +83,8 @@ class UploadUnit:
                 await self._step(offsite.open_provided(self.world, self.node, self.name))
             except Failure as failure:
                 since = self._state.get("failing_since") or self.now
+                if failure.kind == "missing":
+                    offsite.note(self.node, self.name, copies=[], stored_bytes=0)
                 self._exit(error=str(failure), kind=failure.kind, failed_at=self.now, failing_since=since)
 
     @property

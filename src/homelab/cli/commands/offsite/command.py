@@ -16,12 +16,13 @@ from homelab.k3s_manager import K3sManager
 from homelab.k3s_manager.backup.retention import cluster_id_of
 from homelab.model import KnownCluster
 from homelab.model.offsite import Contents
-from homelab.model.settings import NO_OFFSITE, OffsiteConfig
+from homelab.model.settings import OffsiteConfig
 from homelab.model.sizes import format_bytes
 from homelab.operations import offsite
 from homelab.report import Report
 from homelab.runtime.durations import format_rough_duration
 from homelab.runtime.invocation import command, version
+from homelab.state.records import offsite as records
 from homelab.state.trust_store import ClusterStore
 from homelab.volume_backups import need, planner
 from homelab.volume_backups.archive_reader import ArchiveReader
@@ -52,20 +53,23 @@ def run(args: argparse.Namespace, app: App) -> int:
         return _turn_on(app, credentials.read_address(args.address), assume_yes=args.yes)
 
     with app.open_context(is_dry_run=not args.off) as context:
-        settings = context.config.offsite
-        if not settings.address:
+        address = context.config.offsite.address or (records.find_leaving(context.journal) if args.off else "")
+        if not address:
             app.report.say(run_hint("Nothing is sent off-site. To turn that on, run:", command(NAME, "ADDRESS")))
             return ExitCode.OK
-        if args.off:  # the passphrase stays in `.env`, which may have its only copy
-            offsite.write_keys(context, {"OFFSITE": "", "OFFSITE_LOGIN": ""})
-        else:
-            _show(context, settings.address)
+        if not args.off:
+            _show(context, address)
             return ExitCode.OK
 
-    code = _tell_schedule(app, former=settings)
-    result = "Nothing more is sent off-site." if code == ExitCode.OK else "The schedule sends until it is updated."
-    app.report.say(f"{result} {offsite.describe_kept_copies(settings)}")
-    return code
+        records.record_leaving(context.journal, address)
+        # The passphrase stays in `.env`, which may have its only copy.
+        offsite.write_keys(context, {"OFFSITE": "", "OFFSITE_LOGIN": ""})
+
+    if _tell_schedule(app) != ExitCode.OK:
+        app.report.say(run_hint("The schedule still sends. Once it can be reached, run:", command(NAME, "--off")))
+        return ExitCode.FAILED
+    app.report.say(f"Nothing more is sent off-site. {offsite.describe_kept_copies(OffsiteConfig(address))}")
+    return ExitCode.OK
 
 
 def _show(context: Context, address: str) -> None:
@@ -95,10 +99,12 @@ def _turn_on(app: App, address: str, *, assume_yes: bool) -> int:
         context.require_quorum()
         if question:
             offsite.claim(context, settings, cluster, is_new=contents is None)
+        if known.address and known.address != address:
+            records.record_leaving(context.journal, known.address)
         offsite.write_keys(context, _format_keys(settings))
         offsite.prepare_other_hosts(context, settings)
 
-    code = _tell_schedule(app, former=known if known.address != address else NO_OFFSITE)
+    code = _tell_schedule(app)
     if code == ExitCode.OK:
         app.report.say(f"The schedule sends each nightly backup to {address}.")
     _print_way_back(app.report, address)
@@ -181,13 +187,17 @@ def _format_keys(settings: OffsiteConfig) -> dict[str, str]:
     return {"OFFSITE": str(settings.address)} | {key: one.reveal() if one else "" for key, one in secrets.items()}
 
 
-def _tell_schedule(app: App, *, former: OffsiteConfig) -> int:
-    """Send the new settings. Only then leave the `former` repository, or the schedule could start another upload."""
-    error = remote_schedule.exchange_now(NAME, app.env_file, app.via, app.report, app.clock, is_after=True)
-    if former.address:
-        with app.open_context() as context:
-            offsite.leave(context, former)
-    return ExitCode.FAILED if error else ExitCode.OK
+def _tell_schedule(app: App) -> int:
+    """Send the new settings. Only then leave the former repository, or the schedule would bring its secrets back."""
+    if remote_schedule.exchange_now(NAME, app.env_file, app.via, app.report, app.clock, is_after=True):
+        return ExitCode.FAILED
+
+    with app.open_context() as context:
+        if former := records.find_leaving(context.journal):
+            if former != context.config.offsite.address:
+                offsite.leave(context, OffsiteConfig(former))
+            records.record_leaving(context.journal, "")
+    return ExitCode.OK
 
 
 def _print_way_back(report: Report, address: str) -> None:

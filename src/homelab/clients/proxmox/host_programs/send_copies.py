@@ -43,6 +43,8 @@ class Sender:
             self._work()
         except ResticFailed as failure:
             self._failures.insert(0, failure)
+            if failure.kind == "missing":  # the repository is deleted, so its last listing must not count
+                self._notes.note(copies=[], stored_bytes=0)
 
         if self._failures:
             self._notes.note_failure(str(self._failures[0]), self._failures[0].kind)

@@ -90,6 +90,14 @@ def test_vm_with_volumes_shares_the_only_node_instead_of_being_left_out():
     assert refused.value.cure.endswith("add: --place b.lan=x --place a=x")
 
 
+def test_vm_that_is_newer_than_the_backup_keeps_the_name_of_its_archives_after_a_fire():
+    choices = NameMapper(Prompts(Prompter(Report()), True), {}, keeps_all=True)
+
+    found = map_to_new_nodes(OLD | {"NODE_3": "c", "STORAGE_3": "lvm"}, BACKUP, [node("x", 1)], (), choices)
+
+    assert (found["NODE_3"], found["VM_NAME_3"]) == ("x", "k3s-vm-c")
+
+
 def test_last_server_cannot_be_left_without_a_node():
     with pytest.raises(CannotBegin, match=r"cannot use --place b\.lan=none"):
         placed([node("x", 1)], "b.lan=none a=x")
