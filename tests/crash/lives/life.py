@@ -1,4 +1,21 @@
-"""Plays one life. Each kind of step is a method of `Life`, which also checks what must hold after that step."""
+"""Plays one life. Each kind of step is a method of `Life`, which also checks what must hold after that step.
+
+A life fails as soon as homelab breaks one of these rules:
+
+- No command loses data or etcd's quorum, changes a foreign VM, or shows a secret.
+- In a working cluster, no command fails after it has rolled a VM back or left one down.
+- `--yes` does not remove the registries that the other computer has applied.
+- The schedule repairs a single crash or hang within an hour, reports any other outage, and is silent about the laptop's
+  work.
+- `status` never calls a broken cluster healthy, and no error lasts 20 minutes while the newest message says "healthy
+  again".
+- Once the cluster has been down for 15 minutes of scheduled runs, an alert is open. After the recovery, a message says
+  so.
+- Once the schedule's host has been off for 31 minutes while its watcher has kept running, the owner has been alerted.
+- One unchanged cause sends at most two urgent messages an hour, and six a day.
+- An owner who only runs the printed commands reaches a healthy cluster within seven steps, after which the schedule
+  sends its all-clear and is quiet.
+"""
 
 from __future__ import annotations
 
