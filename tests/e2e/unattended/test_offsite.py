@@ -5,7 +5,6 @@ from unittest import mock
 
 import pytest
 
-from homelab.errors import Failed
 from support import offsite
 from support.offsite import ADDRESS, CLAIM, PHOTO, SECRETS, VM, list_copies, name_volume, pass_nights
 from support.quick_start import DAY
@@ -63,7 +62,8 @@ def test_owner_turns_it_on_at_a_terminal_and_off_again(lab, home, monkeypatch):
         rf"Off-site +{VM} 3h old, the cluster's state \d+h old\n +[\d.]+ .iB stored", home.must("status").out
     )
 
-    with mock.patch("homelab.cli.remote_schedule.exchange.send_changes", side_effect=Failed("the line is cut")):
+    machine = home.machines["pve1"]
+    with mock.patch.multiple(machine, is_dead=True, before=lambda _words: machine.connect()):
         assert ["offsite", "--off"] in home.hints(home.laptop("offsite", "--off").text)
     assert "stay at" in home.must("offsite", "--off").text
     assert home.hints(home.must("offsite", "--off").text) == [["offsite", "ADDRESS"]]

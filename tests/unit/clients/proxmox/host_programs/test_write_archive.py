@@ -25,7 +25,7 @@ from hypothesis import strategies as st
 
 from homelab.clients.proxmox import nightly_unit
 from homelab.clients.proxmox.host_programs import write_archive
-from support.vma_streams import BLOCK_BYTES, CLUSTER_BYTES, Cluster, format_stream, list_photos
+from support.vma_streams import BLOCK_BYTES, CLUSTER_BYTES, HEADER_BYTES, Cluster, format_stream, list_photos
 
 pytestmark = pytest.mark.skipif(
     not (sys.platform == "linux" and shutil.which("zstd") and ctypes.util.find_library("zstd")),
@@ -273,6 +273,8 @@ def test_archive_in_a_folder_may_reach_its_limit_but_not_pass_it(tmp_path, previ
 
 def test_archive_of_release_1_30_shares_its_blocks(tmp_path, shared_sizes):
     stream = join(Cluster(1, number, bytes([number + 1]) * CLUSTER_BYTES) for number in range(3))
+    for offset in (32, HEADER_BYTES + 24):  # the stream of that archive has no checksums
+        stream = stream[:offset] + bytes(16) + stream[offset + 16 :]
     assert unpack(OLD_ARCHIVE) == stream
 
     part = write(tmp_path / "part", stream, OLD_ARCHIVE)
