@@ -2,6 +2,7 @@
 
 import shlex
 from collections.abc import Mapping
+from itertools import product
 
 import pyrage
 
@@ -14,6 +15,7 @@ from homelab.model import KnownCluster
 from homelab.model.settings import OffsiteConfig
 from homelab.runtime import activity
 from homelab.runtime.invocation import cite_help
+from homelab.state.records import offsite as records
 from homelab.state.vm_notes import format_time
 from homelab.volume_backups.offsite import access
 
@@ -38,14 +40,20 @@ def prepare_other_hosts(context: Context, settings: OffsiteConfig) -> None:
             context.report.warn(Problem(f"{host} could not restore from the off-site copy", error.why, error.cure))
 
 
-def leave(context: Context, settings: OffsiteConfig) -> None:
-    """Stop the upload, and delete the secrets and the cache from the hosts. A failure is a warning."""
-    for host in context.online_hosts if settings.address else ():
+def leave(context: Context, *, keep: str | None = None) -> None:
+    """Stop the uploads to the current and all former repositories, and delete their secrets and caches from the hosts.
+
+    `keep` is an address that stays in use. A failure is a warning.
+    """
+    known = (context.config.offsite.address, *records.list_leaving(context.journal))
+    leaving = {OffsiteConfig(address) for address in known if address and address != keep}
+    for settings, host in product(leaving, context.online_hosts):
         try:
             access.open_repository(context, host, settings).remove_from_host()
         except Failed as error:
             cure = run_hint(f"To delete it, run on {host}:", shlex.join(format_removal(settings)))
             context.report.warn(Problem(f"{host} may still have the off-site passphrase", str(error), cure))
+    records.record_all_left(context.journal)
 
 
 def describe_kept_copies(settings: OffsiteConfig) -> str:

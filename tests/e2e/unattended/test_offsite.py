@@ -25,6 +25,11 @@ def sending_home(home):
     return home
 
 
+def list_host_files(lab):
+    """Return the secrets and the cache."""
+    return [path for path in lab.files("pve1") if "homelab-offsite" in path]
+
+
 def read_alerts(home):
     return [f"{message.title}\n{message.text}" for message in home.taken() if "off-site" in message.title]
 
@@ -69,7 +74,7 @@ def test_owner_turns_it_on_at_a_terminal_and_off_again(lab, home, monkeypatch):
     assert home.hints(home.must("offsite", "--off").text) == [["offsite", "ADDRESS"]]
     pass_nights(home)
     assert list_copies(lab) == [copy]
-    assert not [path for path in lab.files("pve1") if "homelab-offsite" in path]
+    assert list_host_files(lab) == []
 
     home.set(OFFSITE_PASSPHRASE="mistyped")
     assert "passphrase is wrong" in home.laptop("offsite", ADDRESS, OFFSITE_LOGIN=LOGIN).text
@@ -80,7 +85,28 @@ def test_owner_turns_it_on_at_a_terminal_and_off_again(lab, home, monkeypatch):
 
     assert "stay at" in home.must("destroy", "--yes", "pve1").text
     assert len(list_copies(lab)) == 2
-    assert not [path for path in lab.files("pve1") if "homelab-offsite" in path]
+    assert list_host_files(lab) == []
+
+
+def test_turning_it_off_deletes_the_secrets_of_an_address_whose_change_missed_the_schedule(lab, sending_home):
+    home = sending_home
+    home.tick()
+    machine = home.machines["pve1"]
+    dead = mock.patch.multiple(machine, is_dead=True, before=lambda _words: machine.connect())
+
+    def lose_schedule(arrival):
+        if " claim homelab-offsite-" in str(arrival):
+            dead.start()
+
+    with lab.listening(lose_schedule):
+        changed = home.laptop("offsite", f"{ADDRESS}-2", **SECRETS)
+    dead.stop()
+    assert changed.exit_code == 1, changed.text
+    assert any(path.endswith("/settings.json") for path in list_host_files(lab))
+
+    home.must("offsite", "--off")
+
+    assert list_host_files(lab) == []
 
 
 def test_failing_uploads_get_one_alert_after_three_days_and_catch_up(lab, sending_home):

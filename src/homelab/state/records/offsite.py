@@ -1,5 +1,6 @@
-"""Records the schedule's looks at the off-site copy, its key for encrypted backups, and a repository that is left."""
+"""Records the schedule's looks at the off-site copy, its key for encrypted backups, and the former repositories."""
 
+from itertools import takewhile
 from typing import NamedTuple
 
 from homelab.state.journal import Journal
@@ -57,9 +58,15 @@ def find_used_key(journal: Journal, file_name: str) -> str:
 
 
 def record_leaving(journal: Journal, address: str) -> None:
-    """Keep an address that `.env` is about to lose while hosts have its secrets. "" says that they are deleted."""
+    """Keep an address that `.env` is about to lose while hosts have its secrets."""
     journal.note(LEAVING, address=address)
 
 
-def find_leaving(journal: Journal) -> str:
-    return str((journal.latest((LEAVING,)) or {}).get("address", ""))
+def record_all_left(journal: Journal) -> None:
+    if list_leaving(journal):
+        journal.note(LEAVING, address="")
+
+
+def list_leaving(journal: Journal) -> list[str]:
+    """Return the former addresses whose secrets the hosts may still have, newest first."""
+    return list(takewhile(bool, (entry["address"] for entry in reversed(journal.select((LEAVING,))))))

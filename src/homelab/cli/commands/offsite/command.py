@@ -53,7 +53,8 @@ def run(args: argparse.Namespace, app: App) -> int:
         return _turn_on(app, credentials.read_address(args.address), assume_yes=args.yes)
 
     with app.open_context(is_dry_run=not args.off) as context:
-        address = context.config.offsite.address or (records.find_leaving(context.journal) if args.off else "")
+        leaving = records.list_leaving(context.journal) if args.off else []
+        address = context.config.offsite.address or next(iter(leaving), None)
         if not address:
             app.report.say(run_hint("Nothing is sent off-site. To turn that on, run:", command(NAME, "ADDRESS")))
             return ExitCode.OK
@@ -76,7 +77,7 @@ def _show(context: Context, address: str) -> None:
     with context.report.at_work(text="reading the repository"):
         contents = access.read_contents(context)
     listing.show(context.report, contents, context.clock.now())
-    _print_way_back(context.report, address)
+    _print_restore_command(context.report, address)
 
 
 def _turn_on(app: App, address: str, *, assume_yes: bool) -> int:
@@ -107,7 +108,7 @@ def _turn_on(app: App, address: str, *, assume_yes: bool) -> int:
     code = _tell_schedule(app)
     if code == ExitCode.OK:
         app.report.say(f"The schedule sends each nightly backup to {address}.")
-    _print_way_back(app.report, address)
+    _print_restore_command(app.report, address)
     return code
 
 
@@ -118,7 +119,7 @@ def _require_schedule(context: Context) -> None:
         cure = run_hint("First run:", command("schedule --on", config.nodes[0].home))
         raise CannotBegin(NOT_BEGUN, "only a schedule on a Proxmox host can send the backups", cure)
     if not (config.backup.is_scheduled or config.schedule.backup_dir):
-        raise CannotBegin(NOT_BEGUN, "the way back needs the daily backup of the cluster", "Remove BACKUP_DIR=off.")
+        raise CannotBegin(NOT_BEGUN, "a restore needs the daily backup of the cluster", "Remove BACKUP_DIR=off.")
 
     state = remote_schedule.inspect(config, context.report, context.clock)
     cure = run_hint("First run:", command("schedule"))
@@ -188,18 +189,15 @@ def _format_keys(settings: OffsiteConfig) -> dict[str, str]:
 
 
 def _tell_schedule(app: App) -> int:
-    """Send the new settings. Only then leave the former repository, or the schedule would bring its secrets back."""
+    """Send the new settings. Only then leave former repositories, or the schedule would bring their secrets back."""
     if remote_schedule.exchange_now(NAME, app.env_file, app.via, app.report, app.clock, is_after=True):
         return ExitCode.FAILED
 
     with app.open_context() as context:
-        if former := records.find_leaving(context.journal):
-            if former != context.config.offsite.address:
-                offsite.leave(context, OffsiteConfig(former))
-            records.record_leaving(context.journal, "")
+        offsite.leave(context, keep=context.config.offsite.address)
     return ExitCode.OK
 
 
-def _print_way_back(report: Report, address: str) -> None:
+def _print_restore_command(report: Report, address: str) -> None:
     text = "Keep the passphrase, the login and this command outside your home. After a fire, install Proxmox, and run:"
     report.say_cure(run_hint(text, f"homelab restore {address} HOST"), indent="")
