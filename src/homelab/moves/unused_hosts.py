@@ -1,6 +1,6 @@
 """Says what still depends on a Proxmox host that has none of homelab's VMs. Read-only.
 
-The watcher needs no mention, because the schedule gives its timer to another host by itself.
+The watcher needs no mention, because the schedule gives its timer to another host automatically.
 """
 
 from collections.abc import Collection, Iterator, Sequence

@@ -51,6 +51,29 @@ def test_three_burnt_hosts_come_back_on_one_with_the_passphrase_alone(lab, build
     assert offsite.list_leaks(home, run.text) == []
 
 
+def test_vm_that_is_newer_than_the_last_readable_state_comes_back_with_its_name_and_data(lab, build):
+    home = build(**offsite.ONE_VM)
+    older = {copy["id"] for copy in list_copies(lab, "")}
+    home.set(NODE_2="pve1", STORAGE_2=home.settings["STORAGE_1"], VM_NAME_2="photos", VM_DISK_SIZE_2="40G")
+    home.must("--yes")
+    lab.fault("pod-on", node="photos", kind="local-path", pod="late")
+    offsite.write_photo(home, "late", "photos")
+    pass_nights(home, 2)
+    states, settings = ({copy["id"] for copy in list_copies(lab, ending)} - older for ending in (".tar.gz", ".json"))
+
+    offsite.change_repository(lab, broken=settings)
+    assert "settings is damaged, so an older one is used" in restore(home, "--dry-run", **SECRETS).text
+
+    offsite.change_repository(lab, broken=states)
+    offsite.burn(home)
+    run = restore(home, typed="y\ny\ny\ny\n", **SECRETS)
+
+    assert run.exit_code == 0, run.text
+    assert "photos has a copy, but is not in that state" in run.text
+    assert offsite.read_photo(home, "photos") == "late"
+    assert world.ready_members(lab) == {VM, "photos"}
+
+
 def test_drill_changes_nothing_and_a_living_home_is_not_restored_over(lab, build):
     home = build(**offsite.ONE_VM)
     before = home.env.read_text(), lab.snapshot()["vms"].keys(), list_copies(lab, "")

@@ -1,4 +1,4 @@
-"""Restores a VM from the off-site copy in a unit on its host, which goes on while the owner's computer sleeps."""
+"""Restores a VM from the off-site copy in a unit on its host, which continues while the owner's computer sleeps."""
 
 from homelab.clients.proxmox.host_programs.restic import DAMAGED
 from homelab.clients.ssh import checked
@@ -25,7 +25,7 @@ def run(context: Context, host: str, vmid: int, line: str) -> None:
     command = ["systemd-run", *options, "bash", "-o", "pipefail", "-c", script.replace("$", "$$")]
 
     root = context.pve.root(host)
-    context.report.note(f"{host} downloads the copy, and goes on with that if this command is interrupted.")
+    context.report.note(f"{host} downloads the copy, and continues even if this command is interrupted.")
     result = root.run(command, timeout_s=TIMEOUT_S)
     if result.exit_code == 0:
         return
