@@ -67,7 +67,7 @@ def own_machine(tmp_path, monkeypatch):
         (SECOND + THIRD, "root@pve2", ["pve"], "pve alerts you"),
         (f"{SECOND}{THIRD}NODE_OFTEN_OFF_2=1", "pve", ["pve3"], "pve3 alerts you"),
         ("", "me@nas", ["pve"], "pve alerts you"),
-        ("", "pve", [], "No host watches the schedule, because no other host that is always on has accepted"),
+        ("", "pve", [], "No host watches the schedule, because no other host that is always on is available"),
         (f"{SECOND}NODE_OFTEN_OFF_2=1", "pve", [], "no other host that is always on"),
         (f"{SECOND}NODE_OFTEN_OFF_1=1", "pve", [], "because pve is often off."),
         (f"{SECOND}NOTIFY_URL=off", "pve", [], "because notifications are off."),
