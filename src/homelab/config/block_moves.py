@@ -1,7 +1,8 @@
 """Finds the edits of `.env` that move blocks to another Proxmox host and leave all other VMs as they are. Pure."""
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import zip_longest
+from typing import NamedTuple
 
 from homelab.config.build import INHERITED_KEYS
 from homelab.model import EMPTY_MAPPING, ProxmoxHost
@@ -13,30 +14,33 @@ HostValues = dict[str, str]
 """The values of HOST_KEYS that apply to a block, whether it states or inherits them."""
 
 
-def plan_move(
-    config: Config, numbers: Collection[int], target: ProxmoxHost, replacements: Mapping[str, str] = EMPTY_MAPPING
-) -> dict[str, str]:
-    """Return the keys to set, so that the VMs of these blocks are created on `target` with their present names.
+class Destination(NamedTuple):
+    host: ProxmoxHost
+    replacements: Mapping[str, str] = EMPTY_MAPPING
+    """New names for the block's storage and bridges. Otherwise it gets those of the host's own block, if it has one."""
 
-    They use the storage and bridges of the target's own block if it has one, unless `replacements` has a new name for
-    theirs. An empty value unsets a key.
+
+def plan_move(config: Config, destinations: Mapping[int, Destination]) -> dict[str, str]:
+    """Return the keys to set, so that the VMs of these blocks are created at their destinations with the same names.
+
+    An empty value unsets a key.
 
     A block inherits HOST_KEYS from the first block of its host, and a move can change which block that is. Blocks that
-    stay may therefore get edits too, which preserve their values.
+    stay may therefore get edits too, which preserve their values. For the same reason, all moves need one plan.
     """
-    target_block = next((block for block in config.nodes if block.home == target.name), None)
     inherited_by_host: dict[str, HostValues] = {}
     edits = {}
     for block in config.nodes:
-        host = block.home
-        if block.number in numbers:
-            host = target.name
+        destination = destinations.get(block.number)
+        host = destination.host.name if destination else block.home
+        if destination:
             edits[block.key("VMID")] = ""  # the lost VM may still have it
 
         changes_host = host != block.home
-        if changes_host:
-            edits[block.key("NODE")] = config.texts[target_block.key("NODE")] if target_block else target.name
-            wanted = _choose_host_values(config, block, target_block, target, replacements)
+        if destination and changes_host:
+            target_block = next((other for other in config.nodes if other.home == host), None)
+            edits[block.key("NODE")] = config.texts[target_block.key("NODE")] if target_block else host
+            wanted = _choose_host_values(config, block, target_block, destination)
         else:
             wanted = _read_host_values(config, block)
 
@@ -66,13 +70,10 @@ def _read_host_values(config: Config, block: NodeConfig) -> HostValues:
 
 
 def _choose_host_values(
-    config: Config,
-    block: NodeConfig,
-    target_block: NodeConfig | None,
-    target: ProxmoxHost,
-    replacements: Mapping[str, str],
+    config: Config, block: NodeConfig, target_block: NodeConfig | None, destination: Destination
 ) -> HostValues:
     """Return the values of a moved block. They are based on `target_block`, the first block of its new host, if any."""
+    target, replacements = destination
     template = target_block or block
     values = _read_host_values(config, template)
     if target_block is None:  # these still describe the old host

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from homelab import network_validator
 from homelab.clients.proxmox.errors import cure_for_missing_privileges
-from homelab.config.block_moves import list_replaceable, plan_move
+from homelab.config.block_moves import Destination, list_replaceable, plan_move
 from homelab.context import Context
 from homelab.context.privileges import RequiredPrivilege, format_privileges
 from homelab.errors import NodeFailed, Problem, run_hint
@@ -71,7 +71,7 @@ def plan_relocation(context: Context, node: NodeFacts, target: ProxmoxHost) -> R
     names = {name: name for name in list_replaceable(written)}  # the VM keeps its bridges
     system_drive = vm.config.system_drive
     names[written.disk_storage] = disks.storage or (system_drive.storage if system_drive else written.disk_storage)
-    edits = plan_move(context.config, {block.number}, target, names)
+    edits = plan_move(context.config, {block.number: Destination(target, names)})
     edits.pop(block.key("VMID"), None)  # it stays the same VM
 
     memory_mib = _choose_memory_mib(context, node, target.name)

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from ipaddress import ip_address, ip_interface
 
+from homelab.config.block_moves import Destination
 from homelab.context import Context
 from homelab.errors import run_hint
 from homelab.model import BridgeState
@@ -13,7 +14,7 @@ from homelab.model.recovery_step import Step, StepKind, edit_settings
 from homelab.model.settings import Config, NodeConfig
 from homelab.planning.options.option_rules import list_host_devices
 from homelab.recovery.host_storages import find_other_storage, get_usual_storage
-from homelab.recovery.replacement_blocks import plan_replacement
+from homelab.recovery.replacement_blocks import choose_destinations, plan_replacement
 from homelab.recovery.surviving_copies import VmCopy
 
 
@@ -31,6 +32,7 @@ def list_edits(
     context: Context, moves: Sequence[tuple[NodeConfig, VmCopy]], edits: Mapping[str, str]
 ) -> Iterator[Step]:
     """Yield these edits of `.env`, together with those that move the blocks to the hosts of their copies."""
+    destinations: dict[int, Destination] = {}
     for host in context.cluster.members if context.cluster else ():
         if arriving := [(block, copy) for block, copy in moves if copy.host == host.name]:
             storages = {
@@ -38,9 +40,8 @@ def list_edits(
                 for block, copy in arriving
                 if copy.storage not in ("", get_usual_storage(context, block, host.name))
             }
-            blocks = [block for block, _ in arriving]  # they inherit from each other
-            edits = {**edits, **plan_replacement(context, blocks, host, storages)}
-    yield from set_values(edits)
+            destinations |= choose_destinations(context, [block for block, _ in arriving], host, storages)
+    yield from set_values({**edits, **plan_replacement(context.config, destinations)} if destinations else edits)
 
     for block, copy in moves:
         if list_devices(block):

@@ -4,7 +4,7 @@ from itertools import product
 
 import pytest
 
-from homelab.config.block_moves import plan_move
+from homelab.config.block_moves import Destination, plan_move
 from homelab.config.loader import load
 from homelab.config.writer import set_keys
 from homelab.model import ProxmoxHost
@@ -27,13 +27,23 @@ def move(tmp_path, monkeypatch):
     file = tmp_path / ".env"
     file.write_text("".join(f"{key}_{n}={text}\n" for n, block in BLOCKS.items() for key, text in block.items()))
 
-    def move(number, node, replacements):
+    def move(number, node, replacements, others=()):
         before = load(file, Via.SSH, {})
-        target = ProxmoxHost(name=node, address="192.0.2.9", is_online=True, is_local=False)
-        set_keys(file, plan_move(before, {number}, target, replacements), "old")
+        destinations = {
+            moved: Destination(ProxmoxHost(name, "192.0.2.9", is_online=True, is_local=False), replacements)
+            for moved, name in ((number, node), *others)
+        }
+        set_keys(file, plan_move(before, destinations), "old")
         return before.nodes, load(file, Via.SSH, {}).nodes
 
     return move
+
+
+def test_blocks_of_one_host_that_go_to_different_hosts_keep_nothing_of_it(move):
+    _, (first, on_b, second, _, on_c) = move(1, "b", {}, others=[(3, "c")])
+
+    for moved, neighbour in ((first, on_b), (second, on_c)):
+        assert (moved.host, moved.disk_storage) == (neighbour.host, neighbour.disk_storage)
 
 
 @pytest.mark.parametrize(
