@@ -39,7 +39,7 @@ def record(context: Context, finished: Progress) -> str:
 
     if not unsaved:
         return ""
-    text = f"No backup of {' or '.join(unsaved)} is left."
+    text = f"No backup of {' or '.join(unsaved)} is left on your hosts."
     if context.config.schedule.name:
         return f"{text} The schedule makes one without waiting for the night."
     return run_hint(f"{text} To make one now, run:", command("backup --volumes"))
@@ -54,7 +54,7 @@ def _note_memory(context: Context, node: NodeFacts, former_mib: int) -> None:
 
 
 def _list_without_backup(data: DataReader, nodes: list[NodeFacts], finished: Progress) -> Iterator[NodeFacts]:
-    """Yield the VMs that need a backup and certainly have none, after the loss of a host or a drive. Raises Failed."""
+    """Yield the VMs that need a backup and certainly have no local one, after a lost host or drive. Raises Failed."""
     context = data.context
     offline = context.cluster.offline_names if context.cluster else frozenset()
     if not (finished.dead_hosts or finished.lost_disks) or offline.difference(finished.dead_hosts):

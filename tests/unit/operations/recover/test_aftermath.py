@@ -44,7 +44,7 @@ def test_vm_whose_backups_have_died_with_the_host_is_marked_and_named(home, sche
 
     hint = aftermath.record(home.open(), DEAD_HOST)
 
-    assert (hint.startswith(f"No backup of {FIRST} is left."), hint.endswith(words)) == (True, True)
+    assert (hint.startswith(f"No backup of {FIRST} is left on your hosts."), hint.endswith(words)) == (True, True)
     assert read_notes(home).backups_lost_at == home.clock.now()
 
 
