@@ -44,6 +44,7 @@ def test_three_burnt_hosts_come_back_on_one_with_the_passphrase_alone(lab, build
     assert (home.settings["NOTIFY_URL"], home.settings["SCHEDULE_ON"]) == (notify_url, "pve")
     assert (home.env.parent / "vm_setup_script/setup.sh").read_text() == "#!/bin/sh\ntrue\n"
     assert not list(home.laptop_home.rglob("*.tar.gz"))
+    assert "K3S_EXISTING_NODE_IP" not in home.laptop("--env", home.env, "status").text
 
     sent = list_copies(lab)
     pass_nights(home)
@@ -58,6 +59,9 @@ def test_vm_that_is_newer_than_the_last_readable_state_comes_back_with_its_name_
     home.must("--yes")
     lab.fault("pod-on", node="photos", kind="local-path", pod="late")
     offsite.write_photo(home, "late", "photos")
+    lab.shell("pve1", "mkdir -p /var/lib/vz/snippets; echo '#cloud-config' > /var/lib/vz/snippets/own.yaml")
+    lab.shell("pve1", "pvesm set local --content backup,import,iso,snippets")
+    lab.shell("pve1", "qm set 101 --cicustom vendor=local:snippets/own.yaml")
     pass_nights(home, 2)
     states, settings = ({copy["id"] for copy in list_copies(lab, ending)} - older for ending in (".tar.gz", ".json"))
 
@@ -70,6 +74,7 @@ def test_vm_that_is_newer_than_the_last_readable_state_comes_back_with_its_name_
 
     assert run.exit_code == 0, run.text
     assert "photos has a copy, but is not in that state" in run.text
+    assert "photos returns without its cloud-init snippets" in run.text
     assert offsite.read_photo(home, "photos") == "late"
     assert world.ready_members(lab) == {VM, "photos"}
 
