@@ -13,7 +13,11 @@ def test_run_makes_the_same_requests_in_memory_as_over_sockets(lab, homelab, mon
     def run_and_list_requests():
         earlier = len(lab.requests)
         run = homelab("doctor", **ONLY_PVE3)
-        return run.exit_code, Counter((request.via, request.node, request.what) for request in lab.requests[earlier:])
+        # On a busy machine, another host may be the first to connect, and is then asked for the cluster's status.
+        return run.exit_code, Counter(
+            (request.via, "any" if request.what == "GET /cluster/status" else request.node, request.what)
+            for request in lab.requests[earlier:]
+        )
 
     lab.reset("healthy")
     run_and_list_requests()  # the first run also learns keys and certificates

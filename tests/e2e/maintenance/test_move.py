@@ -318,7 +318,7 @@ def test_schedule_on_the_emptied_host_gets_the_new_settings_and_can_follow_the_v
     home.must("schedule", "--on", "pve1", "--yes")
 
 
-def test_move_names_a_volume_that_is_tied_to_the_old_host(lab, homelab):
+def test_move_names_a_volume_that_is_tied_to_the_old_host(lab, homelab, monkeypatch):
     for name, zone in (("vault", "pve3"), ("other", "pve2")):
         term = {"matchExpressions": [{"key": "topology.kubernetes.io/zone", "operator": "In", "values": [zone]}]}
         spec = {
@@ -332,6 +332,9 @@ def test_move_names_a_volume_that_is_tied_to_the_old_host(lab, homelab):
     preview = homelab("move", NAME, "pve1", "--dry-run")
 
     assert "no node can use them afterwards: default/vault (volume vault, no storage class)." in preview.text
+
+    monkeypatch.setattr("homelab.operations.power.move.list_stranded", lambda *_: {}["spec"])
+    assert "The volumes could not be listed" in homelab("move", NAME, "pve1", "--dry-run").text
 
 
 def test_stop_names_the_apps_that_go_down_with_the_vm(homelab):

@@ -63,6 +63,7 @@ def test_vm_that_is_newer_than_the_last_readable_state_comes_back_with_its_name_
     lab.shell("pve1", "pvesm set local --content backup,import,iso,snippets")
     lab.shell("pve1", "qm set 101 --cicustom vendor=local:snippets/own.yaml")
     pass_nights(home, 2)
+    home.clock.advance(2 * 86_400)
     states, settings = ({copy["id"] for copy in list_copies(lab, ending)} - older for ending in (".tar.gz", ".json"))
 
     offsite.change_repository(lab, broken=settings)
@@ -70,10 +71,11 @@ def test_vm_that_is_newer_than_the_last_readable_state_comes_back_with_its_name_
 
     offsite.change_repository(lab, broken=states)
     offsite.burn(home)
-    run = restore(home, typed="y\ny\ny\ny\n", **SECRETS)
+    run = restore(home, typed="y\ny\ny\n", **SECRETS)
 
     assert run.exit_code == 0, run.text
     assert "photos has a copy, but is not in that state" in run.text
+    assert "gone for good" not in run.text
     assert "photos returns without its cloud-init snippets" in run.text
     assert offsite.read_photo(home, "photos") == "late"
     assert world.ready_members(lab) == {VM, "photos"}
@@ -93,6 +95,8 @@ def test_drill_changes_nothing_and_a_living_home_is_not_restored_over(lab, build
     assert "the cluster returns to the state that its copy has" in drill.out
     assert "has no archive mistyped" in restore(home, "--dry-run", "--backup", "mistyped", **SECRETS).text
     assert "only one VM" in restore(home, "--backup", "a", "--backup", "b").text
+    assert "Give its address" in home.laptop("restore", ADDRESS).text
+    assert "needs the address of an off-site copy" in home.laptop("restore", "latest", "--backup", "a").text
     assert "does not apply" in restore(home, "--new-address").text
     assert f"which is the address of {VM}, answers" in refused.text
     assert (home.env.read_text(), lab.snapshot()["vms"].keys(), list_copies(lab, "")) == before

@@ -155,6 +155,14 @@ def test_file_is_downloaded_only_if_the_owner_selects_or_confirms_that(lab, send
     offsite.change_repository(lab, broken={old["id"]})
     assert "choose another one" in home.laptop("restore-volume", CLAIM, "--from", name_volume(old)).text
     offsite.change_repository(lab, broken=set())
+
+    def cut_the_line(arrival):
+        if "systemd-run" in arrival.command_line and "homelab-offsite:" in arrival.command_line:
+            offsite.set_reachable(lab, is_reachable=False)
+
+    with lab.listening(cut_the_line):
+        assert "Run the same command again" in home.laptop("restore-volume", CLAIM, "--from", "1d").text
+    offsite.set_reachable(lab, is_reachable=True)
     home.must("restore-volume", CLAIM, "--from", "1d")
     assert offsite.read_photo(home) == "first"
 
@@ -163,12 +171,14 @@ def test_damage_and_a_takeover_are_reported_within_hours(lab, sending_home):
     home = sending_home
     pass_nights(home)
     (old,) = list_copies(lab)
-    offsite.change_repository(lab, broken={old["id"]}, broken_part=2)
+    offsite.change_repository(lab, broken={old["id"], list_copies(lab, ".tar.gz")[0]["id"]}, broken_part=2)
     home.clock.advance(6 * DAY * 60)
 
     pass_nights(home)
     assert ["damaged or lost data" in alert for alert in read_alerts(home)] == [True]
-    assert f"{name_volume(old)} (damaged)" in home.must("offsite").out
+    listed = home.must("offsite").text
+    assert f"{name_volume(old)} (damaged)" in listed
+    assert "These backups of the state are damaged" in listed
     assert name_volume(old) not in home.must("backup", "--list").out
     pass_nights(home)
     assert old not in list_copies(lab)
@@ -217,6 +227,35 @@ def test_recovery_takes_a_copy_only_if_it_is_newer_and_stops_if_it_cannot_tell(l
     offsite.set_reachable(lab, is_reachable=True)
     home.must("recover", VM, "--yes")
     assert offsite.read_photo(home) == "second"
+    assert "is newer than the local backups" in home.must("restore-volume", CLAIM, "--dry-run").text
+
+
+def test_home_that_could_not_be_restored_is_refused_with_its_cause(lab, quick_start):
+    home = quick_start()
+
+    def refuse(**variables):
+        run = home.laptop("offsite", ADDRESS, "--yes", **SECRETS | variables)
+        assert run.exit_code, run.text
+        return run.text
+
+    assert "Remove BACKUP_DIR=off" in refuse(BACKUP_DIR="off")
+    with mock.patch("homelab.cli.commands.offsite.command.version", lambda: "99.0"):
+        assert "does not run this version" in refuse()
+    machine = home.machines["pve1"]
+    with mock.patch.multiple(machine, is_dead=True, before=lambda _words: machine.connect()):
+        assert "the schedule cannot be asked" in refuse()
+    servers = [f"k3s-vm-pve{number}" for number in (1, 2, 3)]
+    for server in servers:
+        lab.shell(server, "systemctl stop k3s")
+    assert "k3s does not answer" in refuse()
+    assert not offsite.has_repository(lab)
+
+    for server in servers:
+        lab.shell(server, "systemctl start --no-block k3s")
+    home.tick(4)
+    assert "No VM has volumes" in home.must("offsite", ADDRESS, "--yes", **SECRETS).text
+    offsite.change_repository(lab, copies=[])
+    assert "has no backups from homelab yet" in home.must("offsite", ADDRESS, typed="y\n").text
 
 
 def test_home_without_a_schedule_on_a_host_is_refused(lab, quick_start):

@@ -288,3 +288,11 @@ def test_backups_on_a_host_without_a_block_are_as_visible_as_on_the_host_that_re
     pve = ProxmoxQueries({"pve1": Mock(uses_ssh=True)}, Mock())
 
     assert can_see_all_backups(pve, "pve2", 107)
+
+
+def test_vm_is_not_known_to_lack_a_backup_if_the_tokens_privileges_cannot_be_read():
+    pve = proxmox([], [])
+    pve.uses_ssh.return_value = False
+    pve.granted.side_effect = Refused("GET permissions", "timeout", status=500)
+
+    assert "timeout" in find_last_backup(pve, vm()).uncertainty

@@ -122,3 +122,8 @@ def test_status_gives_the_ages_and_names_what_has_no_copy(survey):
 
     survey.state = SendState(error="403")
     assert status.list_lines(survey) == ["the repository has not been read: 403"]
+
+
+def test_vms_with_data_are_unknown_while_k3s_does_not_answer():
+    with pytest.raises(Failed, match="k3s does not respond"):
+        list(offsite_copies.list_coverage(mock.Mock(), SendState()))
