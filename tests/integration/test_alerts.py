@@ -1,11 +1,13 @@
 """Who hears of a failure after the quick start: root by default, and a phone after one answer."""
 
 import re
+from unittest.mock import Mock
 
 import pytest
 
 from homelab.cli.commands.schedule import alert_routes, ntfy_offer
 from homelab.config import env_file
+from homelab.errors import Failed
 from pvelab.workstation.account import add_program
 from support.ntfy import serving_ntfy
 from support.quick_start import quick_start
@@ -38,7 +40,7 @@ def test_host_mails_root_until_that_is_turned_off_and_failing_mail_changes_no_ex
     assert "k3s-vm-pve3" in repair
 
     add_program(pve1, "sendmail", "exit 75")
-    monkeypatch.setattr("homelab.alerts.watcher.send_mail", lambda *_: False)  # it fails on the other hosts too
+    monkeypatch.setattr("homelab.alerts.watcher.send_mail", Mock(side_effect=Failed("no mail")))  # nor can the others
     home.crash("pve2")
     assert [run.exit_code for run in home.tick()] == [0]
     status = home.must("status")

@@ -1,5 +1,7 @@
 """`homelab restore ADDRESS HOST` on a new laptop and a new host."""
 
+from pathlib import Path
+
 import pyrage
 import pytest
 
@@ -141,3 +143,18 @@ def test_rehearsal_resumes_past_a_damaged_copy_and_leaves_the_repository_and_the
     assert not any(home.settings.get(key) for key in ("OFFSITE", "NOTIFY_URL", "SCHEDULE_BACKUP_DIR"))
     pass_nights(home)
     assert (list_copies(lab), list_copies(lab, "claim")) == ([old, new], claims)
+
+
+def test_only_drive_comes_back_on_the_old_laptop(lab, build):
+    home = build(**offsite.ONE_VM)
+    home.set(PROXMOX_CA_BUNDLE=None)
+    home.reinstall_host("pve1", nodes="pve1")
+    key = Path(lab.env["SSH_PUBKEY_PATH"]).read_text().strip()
+    lab.shell("pve1", f"mkdir -p -m 700 /root/.ssh; echo {key} > /root/.ssh/authorized_keys")
+    assert home.hints(restore(home, "--yes").text)[0][-1] == "trust"
+    home.laptop("trust", typed="y\n" * 4)
+
+    run = restore(home, "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert offsite.read_photo(home) == "first"

@@ -6,8 +6,11 @@ from homelab.cli.commands.status.app_data import list_lines
 from homelab.clients.proxmox import backup_store
 from homelab.clients.proxmox.parsers import AgentFileSystem
 from homelab.health_checker import vm_backup_status
+from homelab.health_checker.findings import vm_backups
 from homelab.health_checker.findings.vm_backups import find_unprotected_vms
 from homelab.model import DAY_S, GIB
+from homelab.model.settings import OffsiteConfig
+from support.changes import replace
 from unit.backup_home import (
     FIRST,
     FORBIDDEN,
@@ -340,3 +343,16 @@ def test_status_shows_the_backups_and_jobs_that_the_check_has_read(tmp_path):
 
     assert (status.last.storage, len(status.jobs)) == ("nas", 1)
     assert home.pve.mock_calls == []
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+def test_fresh_offsite_copy_ends_the_warning_of_a_dead_drive_and_none_is_offered_twice(tmp_path, monkeypatch, has_copy):
+    monkeypatch.setattr(vm_backups, "has_fresh_copy", lambda *_: has_copy)
+    home = BackupHome(tmp_path)
+    home.settings = replace(home.settings, offsite=OffsiteConfig("s3:https://s3.example.org/home"))
+    home.save(100)
+    home.go_to(100.5)
+
+    cures = [one.problem.cure for one in find_unprotected_vms(home.survey())]
+
+    assert [cure.endswith("The next nightly backup will go there.") for cure in cures] == [True] * (not has_copy)

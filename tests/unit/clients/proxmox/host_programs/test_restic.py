@@ -96,3 +96,10 @@ def test_filter_passes_a_whole_stream_on_and_fails_with_its_source(tmp_path, cap
 
     with pytest.raises(SystemExit, match="exit code 3"):
         offsite_main.main("steady", "sh", "-c", 'cat "$0"; exit 3', str(tmp_path / "archive"))
+
+
+def test_whole_archive_from_a_command_that_fails_is_not_trusted(monkeypatch):
+    monkeypatch.setattr(offsite_main, "rewrite", lambda _: [])
+
+    with pytest.raises(offsite_main.UnreadableArchive, match="false has ended with exit code 1"):
+        offsite_main.print_steady(["false"])
