@@ -1,6 +1,8 @@
 """Installing restic, and the failures that a real one cannot be made to have. The programs are scripts."""
 
 import json
+import runpy
+from unittest import mock
 
 import pytest
 
@@ -103,3 +105,12 @@ def test_whole_archive_from_a_command_that_fails_is_not_trusted(monkeypatch):
 
     with pytest.raises(offsite_main.UnreadableArchive, match="false has ended with exit code 1"):
         offsite_main.print_steady(["false"])
+
+
+def test_program_ends_with_one_line_if_an_archive_cannot_be_read():
+    with (
+        mock.patch("sys.argv", ["program.py", "steady", "/no/such/program"]),
+        mock.patch("os.umask"),
+        pytest.raises(SystemExit, match="No such file"),
+    ):
+        runpy.run_path(offsite_main.__file__, run_name="__main__")
