@@ -43,17 +43,20 @@ def prepare_other_hosts(context: Context, settings: OffsiteConfig) -> None:
 def leave(context: Context, *, keep: str | None = None) -> None:
     """Stop the uploads to the current and all former repositories, and delete their secrets and caches from the hosts.
 
-    `keep` is an address that stays in use. A failure is a warning.
+    `keep` is an address that stays in use. A failure is a warning, and the next call tries again.
     """
     known = (context.config.offsite.address, *records.list_leaving(context.journal))
     leaving = {OffsiteConfig(address) for address in known if address and address != keep}
+    has_failed = False
     for settings, host in product(leaving, context.online_hosts):
         try:
             access.open_repository(context, host, settings).remove_from_host()
         except Failed as error:
             cure = run_hint(f"To delete it, run on {host}:", shlex.join(format_removal(settings)))
             context.report.warn(Problem(f"{host} may still have the off-site passphrase", str(error), cure))
-    records.record_all_left(context.journal)
+            has_failed = True
+    if not has_failed:
+        records.record_all_left(context.journal)
 
 
 def describe_kept_copies(settings: OffsiteConfig) -> str:

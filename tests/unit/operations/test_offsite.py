@@ -11,6 +11,7 @@ from homelab.model.settings import OffsiteConfig
 from homelab.operations import offsite
 from homelab.report import Report
 from homelab.state.journal import Journal
+from homelab.state.records import offsite as records
 from homelab.volume_backups.offsite import access
 from support.clock import SteppingClock
 
@@ -44,9 +45,12 @@ def test_host_that_cannot_read_the_repository_gets_a_warning_with_the_cause(cont
 
 
 def test_host_that_keeps_the_secrets_gets_the_command_that_deletes_them(context, capsys):
+    records.record_leaving(context.journal, SETTINGS.address)
+
     offsite.leave(context)
 
     assert "run on pve2: rm -rf /etc/pve/priv/homelab-offsite-" in read_errors(capsys)
+    assert records.list_leaving(context.journal) == [SETTINGS.address]
 
 
 def test_env_that_cannot_be_written_is_named(context, tmp_path):
