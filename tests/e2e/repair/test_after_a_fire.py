@@ -100,6 +100,7 @@ def test_drill_changes_nothing_and_a_living_home_is_not_restored_over(lab, build
     assert "Give its address" in home.laptop("restore", ADDRESS).text
     assert "needs the address of an off-site copy" in home.laptop("restore", "latest", "--backup", "a").text
     assert "does not apply" in restore(home, "--new-address").text
+    assert "needs root's login over SSH" in restore(home, "--dry-run", SSH_PORT="1", **SECRETS).text
     assert f"which is the address of {VM}, answers" in refused.text
     assert (home.env.read_text(), lab.snapshot()["vms"].keys(), list_copies(lab, "")) == before
 
