@@ -13,7 +13,8 @@ from support.scenarios.interruptions import killed_at_command, left_over
 from support.scenarios.long_waits import with_sparse_polling
 from support.scenarios.new_computer import forget_everything
 from support.scenarios.one_disk import PHOTO, with_photo
-from support.scenarios.saved_home import SavedHome
+from support.scenarios.one_host import vms_by_name
+from support.scenarios.saved_home import SavedHome, volume_of
 from support.scenarios.workload_data import mount_in_pod, states, write_state
 from support.scenarios.world import ALL_MEMBERS, all_ready, k3s, ready_members, until_not_ready, uuid_of, voters
 
@@ -383,6 +384,31 @@ def test_first_server_under_proxmox_ha_comes_back_with_a_host_path_of_its_os_dis
     assert run.exit_code == 0, run.text
     assert states(lab, first, ("/srv/photos",)) == {"saved"}
     assert (ready_members(lab), len(voters(lab)), k3s(lab)["diverged"]) == ({first, "k3s-vm-pve2", NAME}, 3, [])
+
+
+def test_two_vms_of_a_dead_host_come_back_on_different_hosts(lab, homelab):
+    lab.reset("self-founded", servers=3)
+    home = SavedHome(lab, homelab, NODE_4="pve3", VM_NAME_4="photos", VM_MEMORY_4="2G")
+    assert home("--yes").exit_code == 0
+    places = {NAME: "pve2", "photos": "pve1"}
+    for name in places:
+        home.add_volume(name, pod=name)
+    lab.shell("pve1", "pvesm add nfs nas --server nas --export /backups --content backup")
+    lab.shell("pve3", f"vzdump {VMID} --storage nas")
+    lab.shell("pve1", "pvesm add nfs disks --server nas --export /disks --content images --nodes pve1,pve3")
+    lab.shell("pve3", "; ".join(f"qm disk move 103 {slot} disks --delete 1" for slot in ("scsi0", "scsi20")))
+    # The cloud-init drive and a snippet stay on pve3, and a leftover has the name of the new drive.
+    lab.shell("pve3", "mkdir -p /var/lib/vz/snippets; echo '#cloud-config' > /var/lib/vz/snippets/own.yaml")
+    lab.shell("pve3", "qm set 103 --cicustom vendor=local:snippets/own.yaml")
+    lab.shell("pve3", "pvesm alloc disks 103 vm-103-cloudinit.qcow2 4M")
+    lose_host(lab)
+
+    run = home("recover", "pve3", "--yes")
+
+    assert run.exit_code == 0, run.text
+    assert {name: vms_by_name(lab)[name]["node"] for name in places} == places
+    assert [lab.shell(name, f"cat {volume_of(name)}/file").strip() for name in places] == ["precious"] * 2
+    assert (home("--yes").exit_code, ready_members(lab)) == (0, {"k3s-vm-pve1", "k3s-vm-pve2", *places})
 
 
 def test_store_that_proxmox_no_longer_knows_is_brought_back_for_its_archive(lab, home):
