@@ -164,6 +164,20 @@ def test_status_prints_the_command_for_a_pod_that_waits_for_its_deleted_director
     assert "is gone" not in homelab("status").text
 
 
+def test_volume_of_a_deleted_claim_is_only_listed(lab, homelab):
+    lab.reset("healthy")
+    folder = f"{STORAGE}/pvc-1_default_photos-data"
+    lab.shell(NAME, f"mkdir -p {folder}; echo precious > {folder}/one.jpg")
+    backup = back_up(lab)
+    lab.shell(NAME, f"rm -r {folder}")
+
+    listed = homelab("restore-volume", CLAIM, "--from", backup, "--list")
+    refused = homelab("restore-volume", CLAIM, "--from", backup, "--yes")
+
+    assert (listed.exit_code, "one.jpg" in listed.out) == (0, True), listed.text
+    assert (refused.exit_code, "no such claim now" in refused.text) == (1, True), refused.text
+
+
 def test_pod_without_a_controller_and_a_host_path_are_refused_and_the_printed_command_copies_them(lab, homelab):
     lab.reset("healthy")
     add_app(lab)
