@@ -1,6 +1,7 @@
 """An archive that the real writer has made is read in place, with the real libzstd. Each case is drawn from a seed."""
 
 import ctypes.util
+import gc
 import io
 import os
 import random
@@ -28,6 +29,13 @@ MIB = 1 << 20
 SEEDS = int(os.environ.get("ARCHIVE_SEEDS", "20"))
 MAX_MEMORY_BYTES = 12 * MIB
 OLD_ARCHIVE = Path(__file__).parents[4] / "data/archives/release-1.30.vma.zst"
+
+
+@pytest.fixture(autouse=True)
+def free_drives():
+    """A drive and its cache refer to each other, and hold megabytes until the suite's rare collection."""
+    yield
+    gc.collect(0)
 
 
 def draw_disk(draw):
