@@ -8,7 +8,6 @@ import pytest
 
 from crash.arena import Arena
 from crash.worlds import WORLD_SPEC
-from support.tracing import threads_unwatched
 
 
 @pytest.fixture(scope="session")
@@ -24,8 +23,7 @@ def wide_arena() -> Iterator[Arena]:
 
 def _arena(arena: Arena) -> Iterator[Arena]:
     arena.tool.polls_sparsely = True
-    with threads_unwatched():
-        arena.start()
+    arena.start()
     try:
         yield arena
     finally:

@@ -10,7 +10,6 @@ from pvelab.lab import Lab
 from replay.stage import Stage
 from support.clock import SteppingClock
 from support.reusable_lab import ReusableLab
-from support.tracing import threads_unwatched
 
 
 @pytest.fixture(scope="session")
@@ -20,9 +19,8 @@ def lab_clock() -> SteppingClock:
 
 @pytest.fixture(scope="session")
 def running_lab(lab_clock: SteppingClock) -> Iterator[ReusableLab]:
-    with threads_unwatched():
-        lab = ReusableLab(clock=lab_clock)
-        lab.start()
+    lab = ReusableLab(clock=lab_clock)
+    lab.start()
     yield lab
     lab.stop()
 
@@ -37,8 +35,7 @@ def lab(running_lab: ReusableLab, lab_clock: SteppingClock, pytestconfig: pytest
 
 @pytest.fixture(scope="session")
 def one_stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stage]:
-    with threads_unwatched():
-        made = Stage(tmp_path_factory.mktemp("stage"))
+    made = Stage(tmp_path_factory.mktemp("stage"))
     yield made
     made.close()
 

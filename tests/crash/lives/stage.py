@@ -31,7 +31,6 @@ from support.quick_start import add_machines
 from support.quiet_ssh import asking_ssh_once
 from support.scenarios.messages import receiving
 from support.terminal import terminal
-from support.tracing import threads_unwatched
 
 INTERRUPTED = 130
 
@@ -48,9 +47,8 @@ class Stage(ExitStack):
         self.callback(os.umask, os.umask(0o077))
         patches = self.enter_context(pytest.MonkeyPatch.context())
         send_requests_directly(patches)
-        with threads_unwatched():
-            self.arena = self.enter_context(Arena(replace(WORLD_SPEC, nodes=WORLD_SPEC.nodes[: len(HOSTS)])))
-            self.receiver = self.enter_context(receiving())
+        self.arena = self.enter_context(Arena(replace(WORLD_SPEC, nodes=WORLD_SPEC.nodes[: len(HOSTS)])))
+        self.receiver = self.enter_context(receiving())
         self.arena.tool.polls_sparsely = True
         self.arena.tool.start()
         self.arena.clock.subscribe(lambda: self.on_time())
