@@ -64,6 +64,8 @@ def test_vm_that_is_newer_than_the_last_readable_state_comes_back_with_its_name_
     lab.shell("pve1", "mkdir -p /var/lib/vz/snippets; echo '#cloud-config' > /var/lib/vz/snippets/own.yaml")
     lab.shell("pve1", "pvesm set local --content backup,import,iso,snippets")
     lab.shell("pve1", "qm set 101 --cicustom vendor=local:snippets/own.yaml")
+    lab.shell("pve1", "echo installer > /var/lib/vz/template/iso/a.iso; qm set 101 --ide0 local:iso/a.iso,media=cdrom")
+    lab.shell("pve1", "qm reboot 101; sleep 120")
     pass_nights(home, 2)
     home.clock.advance(2 * 86_400)
     states, settings = ({copy["id"] for copy in list_copies(lab, ending)} - older for ending in (".tar.gz", ".json"))
